@@ -4,15 +4,21 @@ import copy
 import math
 from collections.abc import Callable, Mapping
 from numbers import Real
-from typing import Any, Self
+from types import MethodType
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip._recording import is_recording
 from graphs.numbers import whole
 
 _Formula = Callable[[Tensor, Any], Any]  # of a vector x (d,) and a worker i
+_USE_TORCH = (
+    "Use torch's operators without item, detach or no_grad, or pass gradient=. Write a constant c as 0 * x.sum() + c."
+)
 
 
 class Problem:
@@ -21,8 +27,8 @@ class Problem:
     With `compile=True`, these run its rounds as a C++ loop, if the functions use only torch's operators.
 
     Args:
-        loss: (x, i) → one number, for a tensor x (d,) and an int i. Autograd differentiates it, so it must compute a tensor from
-            x, or return an int, which counts as a constant. It must not draw random numbers: minibatches need a model and data.
+        loss: (x, i) → one number, for a tensor x (d,) and an int i. Autograd differentiates it, so it must compute its result
+            from x by torch's operators. It must not draw random numbers: minibatches need a model and data.
         n: the number of workers.
         x0: the start (d,) of all workers, as a tensor, an array or a list. Every x has its dtype and device. Integers and lists
             get torch's default dtype. `init="independent"` adds standard normal noise for each worker.
@@ -42,7 +48,7 @@ class Problem:
     >>> b = [0.0, 1.0, 2.0, 5.0]
     >>> problem = Problem(lambda x, i: (x - b[i]).square().sum() / 2, n=4, x0=[0.0], optimum=[2.0])
     >>> {name: value.item() for name, value in problem.evaluate(torch.zeros(1, 1)).items()}
-    {'loss': 3.75, 'gradient_norm': 2.0, 'suboptimality': 2.0, 'distance': 2.0}
+    {'suboptimality': 2.0, 'distance': 2.0, 'loss': 3.75, 'gradient_norm': 2.0}
     >>> *_, last = gossip.simulate(problem, gossip.DPSGD(), graphs.ring(4), 200, every=200)
     >>> round(last.model.item(), 4)
     2.0
@@ -91,7 +97,8 @@ class Problem:
         """Return the noisy gradients (m, d) and the losses (m,) of these workers at their models x (m, d)."""
         g, losses = self._differentiate(x, workers)
         if self._noise:
-            g = g.add(self._draw_noise(workers, step).to(g), alpha=self._noise)
+            noise = rng.normal(rng.key(self._seed, "noise", workers, step), g.shape[1], g.dtype)
+            g = g.add(noise.to(g.device), alpha=self._noise)
         return g, losses
 
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
@@ -101,11 +108,12 @@ class Problem:
         for k, model in enumerate(x):
             g, losses[k] = self._differentiate_all(model)
             norms[k] = g.mean(0).norm()
-        found = {"loss": losses.mean(1), "gradient_norm": norms}
-        if self._optimum is not None:
+        found = {}
+        if self._optimum is not None:  # first, as `compare` shows the first metric
             optimum = self._optimum.to(x)
             found["suboptimality"] = (losses - self._differentiate_all(optimum)[1]).mean(1)
             found["distance"] = (x - optimum).norm(dim=1)
+        found |= {"loss": losses.mean(1), "gradient_norm": norms}
         for name, metric in self._metrics.items():
             values = [_as_result(f"The metric {name!r}", metric(model.clone()), model, ()) for model in x]
             found[name] = torch.stack(values).detach()
@@ -119,80 +127,115 @@ class Problem:
             f"gradients by {source}, noise σ = {self._noise:.3g}"
         )
 
-    def _with_seed(self, seed: int) -> Self:
-        """Return a copy whose noise follows this seed."""
-        seeded = copy.copy(self)
-        seeded._seed = seed
-        return seeded
-
     def _full_gradient(self, x: Tensor, workers: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return the gradients (m, d) without noise, the losses (m,), and their costs (m,) in batches."""
         return *self._differentiate(x, workers), torch.ones(len(x), dtype=torch.float64, device="cpu")
 
-    def _can_tabulate(self) -> bool:
-        is_overridden = type(self).gradient is not Problem.gradient or "gradient" in vars(self)
-        return not is_overridden
-
-    def _tabulate(self, first: int | Tensor, count: int) -> Tensor:
-        """Return the noise (count, n, d) of the steps from `first` on."""
-        if not self._noise:
-            return torch.zeros(count, self.n)
-        steps = first + torch.arange(count)[:, None]
-        return self._draw_noise(torch.arange(self.n), steps).to(self._x0.dtype).view(count, self.n, -1)
-
-    def _gradient_from(self, x: Tensor, noise: Tensor, workers: Tensor | slice = slice(None)) -> tuple[Tensor, Tensor]:
-        g, losses = self._differentiate(x, torch.arange(self.n)[workers] if isinstance(workers, slice) else workers)
-        return g.add(noise.to(g), alpha=self._noise) if self._noise else g, losses
-
-    def _draw_noise(self, workers: Tensor, steps: int | Tensor) -> Tensor:
-        return rng.normal(rng.key(self._seed, "noise", workers, steps).flatten(), len(self._x0))
-
     def _differentiate_all(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return the gradients (n, d) and the losses (n,) of all workers at one vector x (d,)."""
-        return self._differentiate(x.expand(self.n, -1), torch.arange(self.n))
+        return self._differentiate(x.expand(self.n, -1), torch.arange(self.n, device="cpu"))
 
     def _differentiate(self, x: Tensor, workers: Tensor) -> tuple[Tensor, Tensor]:
         """Return the gradients (m, d) without noise, and the losses (m,)."""
         if not len(x):
             return torch.zeros_like(x), x.new_zeros(0)
-        # The user's functions may use autograd themselves. Each gets a copy of x, which it may change.
-        with torch.inference_mode(False), torch.enable_grad():
+        if is_recording() and len(x) == 1 < self.n and not self._vectorize:
+            # One compiled event serves all workers, so it cannot turn its worker into an int.
+            g, losses = self._differentiate_all(x[0])
+            return g[workers], losses[workers]
+        with torch.inference_mode(False), torch.enable_grad():  # also for a `gradient` that uses autograd itself
             x = x.clone() if x.is_inference() else x.detach()
-            workers = torch.as_tensor(workers)
-            if self._gradient is not None:
-                g = self._map("gradient", self._gradient, x, workers, x.shape[1:])
-                return g.detach(), self._map("loss", self._loss, x, workers, ()).detach()
-            x.requires_grad_()
-            losses = self._map("loss", self._loss, x, workers, ())
-            if not losses.requires_grad:  # all are constants
-                return torch.zeros_like(x), losses
-            # This is outside vmap, as A[i] would fail inside torch.func.grad.
-            (g,) = torch.autograd.grad(losses.sum(), x, allow_unused=True)
+            differentiate = self._differentiate_vectorized if self._vectorize else self._differentiate_each
+            g, losses = differentiate(x, torch.as_tensor(workers))
+        return g.detach(), losses.detach().to(x)
+
+    def _differentiate_each(self, x: Tensor, workers: Tensor) -> tuple[Tensor, Tensor]:
+        pairs = list(zip(x, workers.tolist(), strict=True))
+        if self._gradient is not None:
+            g = torch.stack([self._call_gradient(row, i) for row, i in pairs])
+            return g, torch.stack([self._call_loss(row, i) for row, i in pairs])
+        rows = [row.requires_grad_() for row, _ in pairs]
+        losses = torch.stack([self._call_loss(row, i) for row, i in pairs])
+        gradients = torch.autograd.grad(losses.sum(), rows, allow_unused=True)  # one pass is faster than m
+        for g, (_, i) in zip(gradients, pairs):
+            if g is None:
+                raise ValueError(f"loss(x, {i}) returned a tensor that is not computed from x. {_USE_TORCH}")
+        return torch.stack(gradients), losses
+
+    def _differentiate_vectorized(self, x: Tensor, workers: Tensor) -> tuple[Tensor, Tensor]:
+        workers = workers.to(x.device, copy=True)  # autograd cannot save a tensor of inference mode
+        if self._gradient is not None:
+            return torch.vmap(self._call_gradient)(x, workers).contiguous(), torch.vmap(self._call_loss)(x, workers)
+        # This differentiates outside vmap, as A[i] would fail inside torch.func.grad.
+        losses = torch.vmap(self._call_loss)(x.requires_grad_(), workers)
+        g = torch.autograd.grad(losses.sum(), x, allow_unused=True)[0] if losses.requires_grad else None
         if g is None:
-            raise ValueError(f"The result of loss does not depend on x. {_DIFFERENTIABLE}")
-        return g, losses.detach()
+            raise ValueError(f"loss(x, i) returned a value that is not computed from x. {_USE_TORCH}")
+        return g.contiguous(), losses
 
-    def _map(self, name: str, formula: _Formula, x: Tensor, workers: Tensor, shape: tuple[int, ...]) -> Tensor:
-        """Return the stacked results (m, *shape) of a user's function for each row of x (m, d) and its worker."""
+    def _call_gradient(self, x: Tensor, i: int | Tensor) -> Tensor:
+        return _as_result("gradient", self._call("gradient", self._gradient, x, i), x, x.shape)
 
-        def call(row: Tensor, i: int | Tensor) -> Tensor:
-            value = formula(row.clone(), i)
-            return _as_result(name, value, row, shape)
+    def _call_loss(self, x: Tensor, i: int | Tensor) -> Tensor:
+        value = self._call("loss", self._loss, x, i)
+        if not x.requires_grad:
+            return _as_result("loss", value, x, ())
+        if isinstance(value, Tensor) and value.requires_grad:
+            return _reshape("loss", value, ())
+        if type(value) is int:  # as from max(0, …) or an empty sum. A float may instead come from NumPy or item()
+            return x[:0].sum() + value
+        raise ValueError(
+            f"loss(x, {i}) returned a {type(value).__name__} that autograd cannot trace to x. {_USE_TORCH}"
+        )
 
-        if self._vectorize:
-            return torch.vmap(call)(x, workers.to(x.device))
-        return torch.stack([call(row, i) for row, i in zip(x, workers.tolist(), strict=True)])
+    def _call(self, name: str, formula: Any, x: Tensor, i: int | Tensor) -> Any:
+        """Call a user's function with a copy of x, which it may change."""
+        try:
+            return formula(x.clone(), i)
+        except Exception as error:
+            error.add_note(f"Problem called {name} with x as a tensor {tuple(x.shape)} in {x.dtype}, the dtype of x0.")
+            if self._vectorize:
+                error.add_note("With vectorize=True, i is a tensor too, so lists, `if` and NumPy do not work.")
+            elif self._gradient is None:
+                error.add_note(
+                    f"The worker was {i}. Without gradient=, the data must be tensors too, not NumPy arrays."
+                )
+            else:
+                error.add_note(f"The worker was {i}. For NumPy, use x.numpy().")
+            raise
 
 
-_DIFFERENTIABLE = "Compute it from x with torch's operators, or pass gradient=."
+def _with_seed(task: Any, seed: int) -> Any:
+    """Return a copy of a `Problem`, or of its method `gradient`, whose noise follows a run's seed. Keep any other task."""
+    if isinstance(task, MethodType) and isinstance(task.__self__, Problem):
+        return MethodType(task.__func__, _with_seed(task.__self__, seed))
+    if isinstance(task, Problem):
+        task = copy.copy(task)
+        task._seed = seed
+    return task
 
 
 def _as_result(name: str, value: Any, x: Tensor, shape: tuple[int, ...]) -> Tensor:
-    result = torch.as_tensor(value, dtype=x.dtype, device=x.device)
-    if result.shape != shape and not result.numel() == math.prod(shape) == 1:
-        expected = f"a vector of shape {tuple(shape)}, like x" if shape else "one number"
-        raise ValueError(f"{name} must return {expected}, got the shape {tuple(result.shape)}")
-    return result.reshape(shape).clone()
+    """Return a function's result as a new tensor like x, as the function may reuse its buffer."""
+    try:
+        tensor = torch.as_tensor(
+            value.copy() if isinstance(value, np.ndarray) else value, dtype=x.dtype, device=x.device
+        )
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{name} must return {_describe(shape)}, got a {type(value).__name__}") from error
+    return _reshape(name, tensor, shape).clone()
+
+
+def _reshape(name: str, value: Tensor, shape: tuple[int, ...]) -> Tensor:
+    if value.shape == shape:
+        return value
+    if not value.numel() == math.prod(shape) == 1:
+        raise ValueError(f"{name} must return {_describe(shape)}, got the shape {tuple(value.shape)}")
+    return value.reshape(shape)
+
+
+def _describe(shape: tuple[int, ...]) -> str:
+    return f"a tensor or an array with the shape {tuple(shape)} of x" if shape else "one number"
 
 
 def _as_vector(name: str, value: Any, like: Tensor | None = None) -> Tensor:
