@@ -119,14 +119,6 @@ class Problem:
             found[name] = torch.stack(values).detach()
         return found
 
-    def report(self) -> str:
-        """Describe the problem in one line, for the setup of a run."""
-        source = "autograd" if self._gradient is None else "your function"
-        return (
-            f"a problem of {self.n} losses in {len(self._x0)} dimensions, {str(self._x0.dtype).removeprefix('torch.')}, "
-            f"gradients by {source}, noise σ = {self._noise:.3g}"
-        )
-
     def _full_gradient(self, x: Tensor, workers: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return the gradients (m, d) without noise, the losses (m,), and their costs (m,) in batches."""
         return *self._differentiate(x, workers), torch.ones(len(x), dtype=torch.float64, device="cpu")
