@@ -293,6 +293,12 @@ class Round(Step):
         return values if to is None else (values, heard)
 
 
+class _Restarted(SimpleNamespace):
+    def __setattr__(self, name, value):
+        if name != "x":
+            super().__setattr__(name, value)
+
+
 def _call(formulas, worker, run):
     formulas(worker.s, run)
     for name, value in vars(worker.s).items():
@@ -301,11 +307,9 @@ def _call(formulas, worker, run):
 
 
 def _start(meeting, worker, run):
-    x = worker.s.x
-    worker.s = SimpleNamespace(x=x.clone())
+    worker.s = (_Restarted if meeting.k else SimpleNamespace)(x=worker.s.x)
     _call(meeting.method.start, worker, run)
-    if meeting.k > 0:
-        worker.s.x = x
+    worker.s = SimpleNamespace(**vars(worker.s))
     worker.calls = 1
 
 
