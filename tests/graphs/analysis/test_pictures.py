@@ -304,3 +304,21 @@ def test_named_graphs_share_a_panel_of_consensus():
 
 def test_path_is_drawn_as_an_open_ring():
     assert layout(path(16)) == pytest.approx(layout(ring(16)))
+
+
+def test_drawing_a_matrix_from_a_file_shows_its_messages_and_warns_of_no_rule(tmp_path, caplog):
+    W = (np.eye(6) + np.roll(np.eye(6), 1, 1)) / 2
+    np.save(tmp_path / "W.npy", W)
+    np.save(tmp_path / "stack.npy", np.stack([W, W.T]))
+    from_matrix, from_path = (draw(each) for each in (W, from_file(tmp_path / "W.npy")))
+    draw(from_file(tmp_path / "stack.npy"))
+    assert not caplog.records
+    arrows = [sorted(np.round(patch._posA_posB, 6).tolist() for patch in ax.patches) for ax in (from_matrix, from_path)]
+    assert len(arrows[0]) == 6
+    assert arrows[0] == arrows[1]
+
+
+@pytest.mark.parametrize("make", [Figure, lambda: Figure().subfigures(1, 2)[0]])
+@pytest.mark.parametrize("n", [6, 16])
+def test_draw_labels_the_axes_of_a_figure_that_pyplot_does_not_manage(make, n):
+    assert len(draw(ring(n), ax=make().add_subplot()).texts) == n
