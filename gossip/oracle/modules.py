@@ -5,6 +5,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from gossip.oracle._pooling import is_square
+
 
 def refuse_statistics(model: nn.Module) -> None:
     """Raise `ValueError` if a layer, such as BatchNorm, updates running statistics, which per-example clipping cannot support."""
@@ -40,7 +42,7 @@ def pool_by_mean(model: nn.Module) -> None:
     """Compute global average pooling as a plain mean. Torch also restrides a channels-last result, which vmap cannot do."""
     for module in model.modules():
         is_plain = type(module) is nn.AdaptiveAvgPool2d and "forward" not in vars(module)
-        if is_plain and module.output_size in (1, (1, 1), [1, 1]):
+        if is_plain and is_square(module.output_size, 1):
             module.forward = _average_pixels
 
 
