@@ -151,10 +151,10 @@ def train_with_zero(rank, size, store):
     transport = gossip.connect(rank, size, store)
     own_group = [dist.new_group([each]) for each in range(size)][rank]
 
-    def train(algorithm, group=None, averaged=None):
+    def train(algorithm, group=None, averaged=None, **options):
         model = nn.Linear(1, 1)
         forward = nn.parallel.DistributedDataParallel(model) if averaged == "by DDP" else model
-        zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, process_group=group, lr=0.2)
+        zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, process_group=group, lr=0.2, **options)
         optimizer = gossip.wrap(zero, algorithm, graphs.ring(size), transport=transport)
         if averaged == "by later DDP":
             forward = nn.parallel.DistributedDataParallel(model)
@@ -172,6 +172,7 @@ def train_with_zero(rank, size, store):
             train(algorithm)
     ends = [train(gossip.AllReduce()), train(gossip.PowerSGD()), train(gossip.DPSGD(), own_group)]
     ends += [train(gossip.DPSGD(), averaged=way) for way in ("by DDP", "by later DDP", "by hand")]
+    ends.append(train(gossip.AllReduce(), parameters_as_bucket_view=True))
     gossip.disconnect()
     return ends
 
@@ -179,7 +180,7 @@ def train_with_zero(rank, size, store):
 @pytest.mark.integration
 def test_zero_across_workers_is_refused_unless_they_step_along_one_gradient(tmp_path):
     for ends in values(launch(train_with_zero, 2, tmp_path)):
-        assert ends == [pytest.approx([5, 5], abs=1e-3)] * 6
+        assert ends == [pytest.approx([5, 5], abs=1e-3)] * 7
 
 
 def average_at_rank_0(rank, size, store, algorithm, others):
