@@ -85,6 +85,7 @@ class CompressedAllReduce(Algorithm):
 
     requires = frozenset()
     averages_all = True
+    _sends_segments = True
     overlaps = True
     lends = True
     accepts_writes = True  # at a model of zeros, the initial error looks like a copy of it

@@ -99,3 +99,27 @@ def test_the_note_on_a_missing_compressor_builds_no_algorithm(monkeypatch):
     monkeypatch.setattr(gossip.Choco, "__post_init__", lambda self: built.append(self))
     assert _note_compressor(config).endswith("compressor=stochastic if it needs an unbiased one")
     assert not built
+
+
+class Table(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.values = torch.nn.Parameter(torch.zeros(16))
+
+    def forward(self, index):
+        return self.values[index]
+
+
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
+def test_the_error_of_a_model_names_the_conversion_of_integer_inputs(dtype):
+    data = torch.arange(16, dtype=dtype), torch.linspace(-1, 1, 16)
+    with pytest.raises(ValueError, match="cannot take a sample") as error:
+        experiments.run(Table, data, data, **QUIET)
+    assert (".long()" in str(error.value)) == (dtype == torch.int64)
+
+
+@pytest.mark.integration
+def test_a_single_worker_is_not_told_to_use_the_graph_of_the_others(tmp_path):
+    over = [{"graph": [graphs.complete(4)]}, {"n": [1]}]
+    runs = experiments.sweep(task="digits", over=over, rounds=2, folder=tmp_path, progress=False)
+    assert not [note for note in experiments.compare(runs, figure=False).notes if "topology" in str(note)]

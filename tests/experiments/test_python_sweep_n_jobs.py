@@ -220,6 +220,27 @@ def test_each_level_of_precision_reaches_another_process(setting, tmp_path):
         assert exitcode == 0, printed
 
 
+def test_the_choice_of_kernels_reaches_another_process():
+    backends = torch.backends
+    switches = [
+        (backends.cuda.flash_sdp_enabled, backends.cuda.enable_flash_sdp),
+        (backends.cuda.math_sdp_enabled, backends.cuda.enable_math_sdp),
+        (backends.mha.get_fastpath_enabled, backends.mha.set_fastpath_enabled),
+    ]
+    for owner, name in ((backends.cudnn, "enabled"), (backends.cuda.matmul, "allow_fp16_reduced_precision_reduction")):
+        switches.append((partial(getattr, owner, name), partial(setattr, owner, name)))
+    for read, write in switches:
+        before = read()
+        try:
+            write(not before)
+            packed, _ = parcel.pack(None)
+            write(before)
+            parcel.unpack(packed)
+            assert read() != before
+        finally:
+            write(before)
+
+
 def test_slices_and_overlapping_windows_are_sent_once():
     x = torch.arange(100_000.0)
     views = [*x.chunk(16), x.unfold(0, 10, 1), x[::2]]

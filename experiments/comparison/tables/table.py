@@ -231,7 +231,7 @@ def markdown(text: str) -> str:
     >>> markdown("<b> a|b [c](d)")
     '&lt;b&gt; a\\\\|b \\\\[c\\\\](d)'
     """
-    return re.sub(r"(?i)([|\\`*\[\]]|(?<=:)/(?=/)|(?<=www)\.)", r"\\\1", html.escape(text, quote=False))
+    return re.sub(r"(?i)([|\\`*$\[\]]|(?<=:)/(?=/)|(?<=www)\.)", r"\\\1", html.escape(text, quote=False))
 
 
 def _format_aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:

@@ -11,6 +11,7 @@ import pytest
 from experiments import compare as command
 from experiments.compare import compare
 from experiments.comparison.html_page import page
+from experiments.comparison.tables.table import markdown
 from experiments.record import records, writing
 from tests.support.comparisons import (
     ACCURACY,
@@ -253,3 +254,7 @@ def test_config_key_named_like_an_option_still_filters_runs(tmp_path, capsys):
         write(tmp_path / str(percent), config() | {"percent": percent}, gain=percent / 1000)
     assert command.main([str(tmp_path), "percent=20", "out=null", "format=csv"]) == 0
     assert capsys.readouterr().out.splitlines()[1].startswith("DPSGD,1,0.82,")
+
+
+def test_markdown_escapes_dollar_signs_which_viewers_read_as_formulas():
+    assert markdown("cost $5 and $6") == r"cost \$5 and \$6"

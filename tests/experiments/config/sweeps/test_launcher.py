@@ -279,3 +279,11 @@ def test_a_signal_is_recorded_by_all_jobs_and_leaves_no_process(tmp_path, reques
     assert len(list(tmp_path.glob("s/*/wandb/offline-run-*/*.wandb"))) == 2
     assert len(list(tmp_path.glob("s/*/checkpoint.pt"))) == (2 if number == signal.SIGTERM else 0)
     until(lambda: not any(child.is_running() and child.status() != psutil.STATUS_ZOMBIE for child in children))
+
+
+def test_a_sweep_over_a_users_class_announces_one_job_at_a_time(command, capsys):
+    Path("swept.py").write_text("import gossip\nclass Mine(gossip.DPSGD): pass\n")
+    command(*SMALL, "track=off", "algorithm=dpsgd,swept.py:Mine")
+    said = capsys.readouterr()
+    assert "sweep: 2 jobs, one at a time" in said.out
+    assert "one after the other" in said.err
