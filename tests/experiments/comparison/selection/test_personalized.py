@@ -122,3 +122,11 @@ def test_tune_uses_one_metric_for_personalized_and_other_methods(tmp_path, words
     assert said[-1].endswith(f"y=eval/{shown}accuracy")
     warnings = " ".join(line for line in said if line.startswith("warning"))
     assert warned in warnings if warned else not warnings
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("local", "y", "is_named"), [(True, None, True), (True, LOCAL, False), (False, None, False)])
+def test_own_test_accuracy_is_named_if_no_method_is_marked_as_personalized(tmp_path, local, y, is_named):
+    result = compare(write_sweep(tmp_path, local, personalized=False), y=y, figure=False)
+    assert list(result.rows[0])[2] == (y or AVERAGE)
+    assert any(f"y={LOCAL}" in note for note in result.notes) == is_named
