@@ -73,6 +73,11 @@ def _make_plan(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     for name, example in (("links", "links=measure, links=wan or a cost file"), ("target", "target=0.9")):
         if not plan_options[name]:
             raise ValueError(f"{name}=… is missing. Both links and target are required. Pass, for example, {example}.")
+    if chosen := [option for option in options if read_key(option) == "algorithm"]:
+        raise ValueError(
+            f"plan chooses among its own methods, so it takes no {chosen[-1]}. To time your method on these links, run "
+            "gossip-sgd train with a cost model, such as cost=wan."
+        )
     target = Target(parse_number("target", plan_options["target"], "0.9"), plan_options["metric"])
     local_steps = [parse_count("steps", count, OWN["steps"]) for count in plan_options["steps"].split(",")]
     seeds = parse_count("seeds", plan_options["seeds"], OWN["seeds"])
