@@ -2,6 +2,8 @@
 
 from typing import Self
 
+UNREAD_RATE = "the method does not read run.lr, so the learning rate has no effect"  # `tune` and `compare` look for it
+
 
 class Caveat(str):
     """The text of a warning that bears on a result. The run's record keeps the mark, and tables and searches repeat `caveat`.

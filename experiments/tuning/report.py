@@ -1,7 +1,7 @@
 """Reports the results of tuning: a table of the best values, and a figure of the metric against each option."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from experiments.comparison.figures.styles import assign_markers, assign_styles
@@ -31,10 +31,11 @@ def edges(trials: Sequence[Trial]) -> list[str]:
     return keys
 
 
-def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
+def advise(trials: Sequence[Trial], space: Mapping[str, Values], ignored: Collection[str] = ()) -> list[str]:
     """Advise a wider range or more trials for each option whose best value is the lowest or highest one tried.
 
     A wider range helps only if the value is near the range's end, too. Otherwise the trials have not reached that end.
+    The method does not read the options that are `ignored`.
 
     >>> trials = [Trial((), {"lr": lr}, 9, 0.5) for lr in (1.1, 0.3, 0.1)]
     >>> [advise(trials, {"lr": (0.05, high, True)}) for high in (1.2, 3)]
@@ -42,6 +43,8 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
     """
     advice: list[str] = []
     for key in edges(trials):
+        if key in ignored:
+            continue
         best = trials[0].point[key]
         values = space.get(key, [])
         is_highest = all(t.point[key] <= best for t in trials if is_number(t.point.get(key)))
@@ -60,16 +63,25 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
     return advice
 
 
-def table(found: Mapping[str, Sequence[Trial]], metric: str, space: Mapping[str, Values] | None = None) -> str:
+def table(
+    found: Mapping[str, Sequence[Trial]],
+    metric: str,
+    space: Mapping[str, Values] | None = None,
+    ignored: Mapping[str, Collection[str]] | None = None,
+) -> str:
     """Format one line per method, with its best point, its metric, and advice on more trials or a wider range in `space`."""
     width = max(map(len, found))
     lines = [f"{'':{width}}  {metric}"]
     for name, trials in found.items():
+        unread = (ignored or {}).get(name, ())
         if math.isnan(trials[0].value):
-            lines.append(f"{name:{width}}  no trial stayed finite: try smaller values")
+            advice = (
+                "try a smaller step size in the method, which does not read run.lr" if unread else "try smaller values"
+            )
+            lines.append(f"{name:{width}}  no trial stayed finite: {advice}")
             continue
         line = f"{name:{width}}  {trials[0].value:.4g}  {' '.join(words(trials[0].point))}"
-        lines.append("   ".join([line, *advise(trials, space or {})]))
+        lines.append("   ".join([line, *advise(trials, space or {}, unread)]))
     return "\n".join(lines)
 
 

@@ -53,6 +53,11 @@ def list_caveats(tuner: Tuner, trial: Trial) -> list[str]:
         setup = build(config, objects)
         notes.add(*find_notes(config, setup, options))
         _resolve_gamma(config, setup, lambda text: None, notes)
-    key = identify_trial(*tuner.plan_trial(trial.method, trial.point, trial.rounds), tuner.seeds, tuner.metric)
     of_settings = [note._caveat for note in notes.notes if note._caveat]
-    return [*of_settings, *tuner.trials._caveats.get(key.identity, ())]
+    return [*of_settings, *list_run_caveats(tuner, trial)]
+
+
+def list_run_caveats(tuner: Tuner, trial: Trial) -> list[str]:
+    """Return the caveats that a trial's runs have given."""
+    key = identify_trial(*tuner.plan_trial(trial.method, trial.point, trial.rounds), tuner.seeds, tuner.metric)
+    return list(tuner.trials._caveats.get(key.identity, ()))

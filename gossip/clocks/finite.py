@@ -19,7 +19,7 @@ class WorkerNotFinite(NotFinite):
         ValueError.__init__(
             self,
             f"{self._finding}. Such a message is never sent, because it would spread to all workers. "
-            "Use a smaller learning rate, and check this worker's data.",
+            "Use a smaller step size, and check this worker's data.",
         )
         self.worker = worker
         self.step = step

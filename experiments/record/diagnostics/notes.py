@@ -23,6 +23,8 @@ NO_GRAPH = "no_graph"  # the kind of the note that a method ignores the chosen g
 NO_COMPRESSOR = "no_compressor"  # the kind of the note that a method takes no compressor
 NO_OPTION = "no_option"  # the kind of the note that a job lacks an option which its sweep adds
 CAUGHT = "caught"  # the kind of a warning that was logged or raised
+# The caveat of `gossip._caveat`, whose import would load torch.
+UNREAD_RATE = "the method does not read run.lr, so the learning rate has no effect"
 REPORTED = {
     "is_reported": True
 }  # the `extra` of a log record that must not become a note, as the job reports it itself

@@ -25,7 +25,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, State, has_method
 from gossip.checkpoint.schema import hash_tensor
 from gossip.clocks._falling_rate import RateWatch
-from gossip.clocks._unused_optimizer import PATIENCE_OF_LOOPS, OptimizerWatch
+from gossip.clocks._unused_optimizer import OptimizerWatch
 from gossip.clocks.rounds import Rounds
 from gossip.devices import CPU
 from gossip.network.network import Network
@@ -62,7 +62,7 @@ class ModelRounds(Rounds):
         super().__init__(algorithm, net, state, **options)
         self.row = row
         self._rate_watch = RateWatch(algorithm)
-        self._optimizer_watch = OptimizerWatch(algorithm, PATIENCE_OF_LOOPS, holds_all=net.n == 1)
+        self._optimizer_watch = OptimizerWatch(algorithm, is_loop=True, holds_all=net.n == 1)
         self._computed = 0  # the calls of `compute` with a gradient in this process
         self.moved_anchors = False
         self.anchors_may_differ = False
@@ -103,6 +103,7 @@ class ModelRounds(Rounds):
 
     def _watch_optimizer(self, is_end: bool) -> None:
         self._optimizer_watch.algorithm = self.algorithm  # a row that grows gets a new one
+        self._optimizer_watch.is_resumed = self.steps > self._computed
         self._optimizer_watch.look(self.state, self._computed / self.local_steps, is_end)
 
     def send(self) -> None:

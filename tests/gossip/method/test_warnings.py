@@ -14,6 +14,7 @@ from gossip._once import forget_warnings
 from gossip.faults import Drop, Kill
 from tests.support import methods
 from tests.support.replay import needs_compiler
+from tests.support.wrapped_threads import wrapped_in_threads
 
 N, D = 5, 8
 B = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
@@ -224,3 +225,76 @@ def test_weight_decay_gets_a_caveat_without_a_gradient(said):
         "the method does not call run.grad, so the weight decay has no effect"
     ]
     assert said(Still()) == said(methods.DPSGD(optimizer=decaying)) == []
+
+
+class OwnStep(gossip.Method):
+    first_read: int = 1000
+
+    def round(self, s, run):
+        s.x = run.mix(s.x - (run.lr if run.k == self.first_read else 0.1) * run.grad(s.x))
+
+
+class Stepping(gossip.Method):
+    uses_optimizer = True
+    steps: bool = True
+
+    def round(self, s, run):
+        s.x = run.mix(run.step(s.x, run.grad(s.x)) if self.steps else s.x)
+
+
+@pytest.mark.parametrize("compile", MODES)
+def test_given_rate_gets_a_caveat_only_if_nothing_reads_it(said, compile):
+    given = partial(gossip.sgd, lr=0.05)
+    scheduled = gossip.scheduled(given, partial(CosineAnnealingLR, T_max=200))
+    for optimizer in given, scheduled:
+        [text] = said(OwnStep(optimizer=optimizer), compile=compile)
+        assert text.caveat == "the method does not read run.lr, so the learning rate has no effect"
+        assert said(OwnStep(optimizer=optimizer, first_read=105), rounds=110, compile=compile) == []
+    assert said(OwnStep(), compile=compile) == []
+    assert said(OwnRate(optimizer=given), compile=compile) == []  # its start reads the rate
+    assert said(Stepping(optimizer=given)) == []
+
+
+@pytest.mark.parametrize(("rate", "first_read", "notes"), [({"lr": 0.1}, 99, 2), ({"lr": 0.1}, 22, 0), ({}, 99, 0)])
+def test_wrap_notes_a_given_rate_that_is_not_read(rate, first_read, notes, caplog):
+    def train(transport):
+        x = torch.nn.Parameter(B[0].clone())
+        method = OwnStep(first_read=first_read)
+        optimizer = gossip.wrap(torch.optim.SGD([x], **rate), method, graphs.complete(2), transport=transport)
+        for _ in range(25):
+            x.grad = x.detach() - B[transport.rank]
+            optimizer.step()
+        optimizer.finish()
+
+    wrapped_in_threads(2, train)
+    assert ["has not read run.lr" in text for text in caplog.messages] == [True] * notes
+
+
+def test_flag_without_a_step_gets_one_caveat_and_an_option_of_its_name_none(said):
+    class WithOption(OwnStep):
+        uses_optimizer: bool = True
+
+    [text] = said(Stepping(optimizer=COSINE, steps=False))
+    assert "sets uses_optimizer, but has not called run.step" in text.caveat
+    assert said(Stepping(optimizer=COSINE)) == said(WithOption()) == []
+
+
+def test_misnamed_local_step_gets_a_caveat_and_a_helper_none(said):
+    class Misnamed(gossip.Method):
+        def step(self, s, run):
+            s.x = s.x - run.lr * run.grad(s.x)
+
+        def round(self, s, run):
+            s.x = run.mix(s.x)
+
+    class Helped(gossip.Method):
+        def step(self, s, run):
+            return run.randn_like(s.x)
+
+        def round(self, s, run):
+            s.x = run.mix(s.x + sum(self.step(s, run) for _ in range(2)))
+
+    [text] = said(Misnamed())
+    assert "has not called run.grad" in text
+    assert "rename step" in text
+    assert said(Helped()) == []
