@@ -17,6 +17,7 @@ class Effects(NamedTuple):
         gradient_steps: the local step of each call of the task, counted from the round's first.
         observations: the calls of the algorithm's `lag_watch`.
         W: the round's mixing matrix.
+        losses: how many calls of the task were for `grad.loss`.
     """
 
     messages: list[tuple[Edges, int, int]]
@@ -24,6 +25,7 @@ class Effects(NamedTuple):
     gradient_steps: Sequence[int] = ()
     observations: Sequence[tuple[str, float]] = ()
     W: Tensor | None = None
+    losses: int = 0
 
     def list_traffic(self) -> list[tuple[Any, ...]]:
         """Return the messages in a form that can be compared."""

@@ -1,7 +1,7 @@
 """Writes a run's metrics for TensorBoard (`track=tensorboard`), in `tensorboard/` beside its record, over several x-axes.
 
 TensorBoard has only a step and a time for x. So each x-axis is a TensorBoard run of its own, all with the same metrics: `round`,
-`samples`, `tokens` and `bits` have these as steps, and seconds of training as time ("relative");
+`samples`, `tokens`, `bits`, `exchanges` and `gradients` have these as steps, and seconds of training as time ("relative");
 `simulated` has the simulated seconds.
 """
 
@@ -15,7 +15,7 @@ import yaml
 from experiments.record.provenance.settings import encode
 
 FOLDER = "tensorboard"
-STEPS = ("round", "samples", "tokens", "bits")
+STEPS = ("round", "samples", "tokens", "bits", "exchanges", "gradients")
 
 
 class Events:

@@ -14,7 +14,7 @@ from experiments.record.evaluation.live_metrics import BEFORE_FINAL_ROUNDS
 from experiments.record.workers import Evaluation
 from experiments.run_config import RunConfig
 from experiments.runners.data_progress import add_surplus
-from experiments.runners.evaluation import EvaluationPoint, evaluate_models_in_turn
+from experiments.runners.evaluation import EvaluationPoint, complete_effort, evaluate_models_in_turn
 from experiments.runners.setup import Setup
 from gossip.network.serialization import decode
 from gossip.state.metrics import average_metrics
@@ -188,6 +188,8 @@ def _evaluate(config: RunConfig, setup: Setup, round: int, snapshots: list[Snaps
     )
     evaluation = evaluate_models_in_turn(config, setup, load, point)
     evaluation.gradient_path = next((each.gradient_path for each in stats if each.gradient_path), None)
+    evaluation["exchanges"] = point.traffic[0] / count  # each is between two workers, so it has one message from each
+    complete_effort(evaluation, config, setup, point, has_rounds=False)
     evaluation["workers"] = count
     evaluation |= average_metrics(each.state_metrics or {} for each in stats)
     if reports := [each.report for each in stats if each.report is not None]:

@@ -30,6 +30,7 @@ def run_final_rounds(run: LiveRun) -> Tensor:
         with full_precision():
             x = metropolis(graph).to_dense().matrix_power(rounds).to(x.dtype).to(x.device) @ x
         edges = Edges(graph.source, graph.target, torch.ones_like(graph.source))
+        edges.senders = rounds * len(edges.src)  # a real worker exchanges with each neighbour separately
         run.net.meter.record(edges, 8 * x[0].nbytes * rounds, rounds)
     run.queue.time += _price_rounds(run).seconds
     return x

@@ -1,0 +1,41 @@
+"""The axes `exchanges` and `gradients`, which `experiments.record.metrics` defines."""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+import gossip
+from experiments.data.protocols import Task, batch_and_size
+from gossip.accumulation import batches_per_step
+
+
+def count_samples_per_gradient(task: Task) -> float:
+    """Return what the gradient of a step adds to the axis `gradients`. Without a batch size, each of its batches counts 1."""
+    return batch_and_size(task)[0] or batches_per_step(task)
+
+
+class Effort:
+    """Adds up means over the workers that were present, so that neither a failure nor a return makes an axis jump."""
+
+    def __init__(self) -> None:
+        self._totals = torch.zeros(2, dtype=torch.float64)  # NaN if a checkpoint lacked them
+
+    def add(self, net: gossip.Network, gradients: float = 0.0) -> None:
+        """Take the new exchanges from the network's meter, and add the new `gradients` of all its local workers."""
+        self._totals += self._totals.new_tensor((net.meter._exchanges, gradients)) / len(net.workers)
+        net.meter._exchanges = 0
+
+    def gather(self, net: gossip.Network) -> dict[str, float]:
+        """Return both axes, or neither if they are unknown. Every process must call this, after `add`."""
+        self._totals = net.gather(self._totals.expand(len(net.workers), 2)).mean(0)
+        totals = zip(("exchanges", "gradients"), self._totals.tolist())
+        # A rounding error must not put an evaluation beyond a budget such as at=gradients:1000.
+        return {axis: float(f"{total:.12g}") for axis, total in totals if not math.isnan(total)}
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"effort": self._totals.tolist()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._totals = self._totals.new_tensor(state.get("effort", (math.nan, math.nan)))
