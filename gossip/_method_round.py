@@ -9,6 +9,7 @@ from gossip import rng
 from gossip._caveat import Caveat
 from gossip._method.rows import is_number
 from gossip._method_run import Step, _Batch
+from gossip.algorithm import Algorithm
 from gossip.compress.compressor import compress, lossless
 from gossip.devices import upload
 from gossip.network._masked import Masked
@@ -33,9 +34,10 @@ class Round(Step):
     Each call of `mix`, `neighbours`, `exchange` or `average` is one exchange, whose bytes and time are counted for every worker.
     All exchanges of a round use that round's mixing matrix W.
 
-    To send only sometimes, or only to some neighbours, give the call a mask `to=`. What is not sent costs no bytes and arrives as
-    0. `neighbours` and `exchange` then return a pair: the values, and which slots have arrived. All workers still make the call,
-    and wait one latency for their neighbours. A tensor that is merely multiplied by 0 costs its full size.
+    To send only sometimes, or only to some neighbours, give the call a mask `to=` of truth values. What is not sent counts as no
+    bytes and no message, and arrives as 0. All workers still make the call, and wait one latency for their neighbours. A tensor
+    that is merely multiplied by 0 costs its full size. A mask times a Python number is float32, so in float64 write
+    `awake * (run.lr * g)` in place of `awake * run.lr * g`.
 
     >>> import gossip, graphs
     >>> class Laplacian(gossip.Method):
@@ -62,7 +64,7 @@ class Round(Step):
 
     _attribute_hints = {"^neighbors$": "Write run.neighbours."}
     _default_hint = f"{Step._default_hint} It also has mix, neighbours, exchange, average, compress, coin and pick."
-    _partial_sum: Tensor | None = None  # the last result of `mix` in which a local worker has not sent
+    _partial_sums: tuple[Tensor, ...] = ()  # the results of `mix` that would shrink the models if they replaced them
 
     def __init__(self, method: Any, state: Any, batch: _Batch, net: Network) -> None:
         super().__init__(method, state, batch, net)
@@ -86,7 +88,7 @@ class Round(Step):
         - event-triggered CHOCO-SGD: `s.sum = s.sum + run.mix(q, to=fires)`, where `q = run.compress(s.x - s.copy)`;
         - push-sum: `s.u = run.mix(s.u, to=awake) + ~awake * s.u`.
 
-        To average models with those that arrive, use `neighbours`.
+        It does not suit models: `s.x = run.mix(s.x, to=awake) - …` shrinks them. Average those with `neighbours`.
         """
         if to is None:
             results = self._on_rows(self._mix, v, *others)
@@ -104,7 +106,7 @@ class Round(Step):
         Empty slots hold 0. So sum with `edges` or `weights`, as in `run.edges @ (run.neighbours(x) - x)`.
 
         `to` says whom this worker sends to: one truth value for all neighbours, or on an undirected graph one for each slot (K,).
-        The result is then a pair. Its second part, `heard` (K,), is like `edges`, but 1 only where the neighbour has sent. The
+        The result is then a pair. Its second part, `heard` (K,), is like `edges`, but 1 only where a message has arrived. The
         other slots hold 0:
 
             xs, heard = run.neighbours(s.x, to=awake)
@@ -142,7 +144,7 @@ class Round(Step):
 
         Declare it as in `compressor: gossip.Compressor = gossip.TopK(0.1)`.
         If this very tensor goes to `mix` or `neighbours` in this round, the message has the compressed size. Any tensor that is
-        computed from it travels whole.
+        computed from it travels whole. A compressor's memory, such as the count of `WarmUp`, also advances if `to` is false.
         """
         return self._on_rows(self._compress, v)
 
@@ -156,7 +158,10 @@ class Round(Step):
         return self._on_rows(lambda: bool(rng.uniform(self._net.keys(shared=True)[:1], 1) < p))
 
     def pick(self, n: int) -> int:
-        """Return a random number from 0 to n − 1, which all workers share like a `coin`. `run.i == run.pick(run.n)` wakes one."""
+        """Return a random integer from 0 to n − 1, which all workers share like a `coin`.
+
+        `run.i == run.pick(run.n)` wakes one worker, or none if the chosen one has failed.
+        """
         n = whole("The n of run.pick", n, 1)
         return self._on_rows(lambda: int(rng.integers(self._net.keys(shared=True)[:1], 1, n)))
 
@@ -197,26 +202,33 @@ class Round(Step):
         if operation == "mix":
             raise TypeError(
                 f"{self._name} gives run.mix the shape {tuple(to.shape[1:])} as to=, but it needs one truth value. To choose "
-                "among the neighbours, write run.weights @ run.neighbours(v, to=mask)."
+                "among the neighbours, write vs, heard = run.neighbours(v, to=mask), and sum them as run.weights @ vs."
+            )
+        if to.shape != self._net.neighbours.shape:
+            raise TypeError(
+                f"{self._name} gives run.{operation} the shape {tuple(to.shape[1:])} as to=, but it needs one truth value, or "
+                f"one for each slot, in the shape {tuple(self._net.neighbours.shape[1:])} of run.edges."
             )
         if self._net.plan.directed:
             raise Incompatible(
-                f"{self._name} gives run.{operation} a truth value for each slot, which needs an undirected graph. On a directed "
-                "one, the slots hold the workers that it hears, and not those that it sends to. Give one truth value."
+                f"{self._name} must give run.{operation} one truth value as to= on a directed graph, where the slots hold the "
+                "workers that it hears, and not those that it sends to."
             )
-        self._check_shape(f"{operation}(to=…)", to.shape[1:], (self._net.neighbours.shape[1],))
 
     def _mix_some(self, to: Tensor, *values: Tensor) -> tuple[Tensor, ...]:
         self._check_mask("mix", to)
-        floats = tuple(map(self._copy_as_floats, values))
+        x = self._state.x
+        floats = tuple(v if v.is_floating_point() else v.to(x.dtype) for v in values)
         message = Masked.of(tuple(self._encode(v) or rows for v, rows in zip(values, floats)), to, *floats)
         total = message.dense().clone()
         self._net.send(message)
         self._net.receive(total)
         pieces = total.split([v[0].numel() for v in floats], 1)
         results = tuple(piece.to(v.dtype).reshape(v.shape) for piece, v in zip(pieces, floats))
-        if len(results) == 1 and not to.all():
-            self._partial_sum = results[0]
+        for v, result in zip(floats, results):
+            # At x = 0, adding the sum to x looks like storing it. And a silent 0 is missing from no sum.
+            if v.shape == x.shape and v[~to].any() and x.any():
+                self._partial_sums += (result.clone(),)
         return results
 
     def _gather_some(self, to: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
@@ -240,10 +252,9 @@ class Round(Step):
             self._net.send(to, Masked.of((part,), to, rows))
         else:
             to = to & upload(self._net.neighbours >= 0, to.device)
-            self._net.send_each(to, Masked.of((part,), to.flatten(), rows))
-        heard, received = (each.clone() for each in self._net.receive_each())
-        received.masked_fill_(~heard[..., None], 0)  # an attack may have filled the others
-        return received.view(shape), heard.to(self._state.x.dtype)
+            self._net.send_each(to, Masked.of((part,), to, rows))
+        heard, received = self._net.receive_each()
+        return received.clone().view(shape), heard.to(self._state.x.dtype)
 
     def _check_exchange(self, v: Tensor) -> None:
         if self._net.plan.directed:
@@ -294,7 +305,7 @@ class Round(Step):
 
     def _finish(self) -> None:
         name = self._name
-        if self._partial_sum is not None and torch.equal(self._partial_sum, self._state.x):
+        if self._partial_sums and any(torch.equal(each, self._state.x) for each in self._partial_sums):
             self._warn(
                 f"{name} stores run.mix(…, to=…) in s.x. Silent workers count as 0 in that sum, so the models shrink. Write "
                 "xs, heard = run.neighbours(s.x, to=…), and s.x = s.x + (run.weights * heard) @ (xs - s.x)."
@@ -305,16 +316,23 @@ class Round(Step):
                 "tensor to run.mix or run.neighbours. For CHOCO-SGD, keep a running sum of run.mix(q)."
             )
             self._warn(Caveat(text, "a compressed tensor was not sent, so the bytes are those of whole tensors"))
-        if self._sent and not self._net.schedule.static:
+        if self._sent and not self._net.schedule.static and not _accepts_changing_graphs(self._method):
             self._warn(
                 f"{name} sends compressed tensors on a graph that changes or loses messages. That is right if it uses them only "
-                "in their round. A running sum or a copy of them no longer matches what the neighbours hold."
+                "in their round. A running sum or a copy of them no longer matches what the neighbours hold. To say which holds, "
+                'give the class its own flag requires, without or with "static".'
             )
         if self._has_heard and not self._usage.reads_slots and (self._net.neighbours < 0).any():
             self._warn(
                 f"{name} reads run.neighbours, but neither run.edges nor run.weights, and some workers have empty slots. That is "
                 "right only if their zeros do no harm, as in a plain sum. Otherwise write run.edges @ (run.neighbours(x) - x)."
             )
+
+
+def _accepts_changing_graphs(method: Algorithm) -> bool:
+    """Return whether the method declares its own `requires`, without "static"."""
+    owner = next(cls for cls in type(method).__mro__ if "requires" in vars(cls))
+    return owner is not Algorithm and "static" not in method.requires
 
 
 class _DryRound(Round):

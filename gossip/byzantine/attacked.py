@@ -1,6 +1,7 @@
 """A network in which an attack replaces the messages of some workers."""
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor
 from gossip import rng
 from gossip.byzantine.attacks import Attack, Seen
 from gossip.devices import upload
+from gossip.network._masked import Masked
 from gossip.network.network import Network
 from gossip.network.payload import Payload
 from graphs import Incompatible, Schedule
@@ -16,6 +18,8 @@ from graphs import Incompatible, Schedule
 
 class AttackedNetwork(Network):
     """A network with all workers in this process, in which the messages from attackers to honest workers are replaced.
+
+    An attacker sends only where its method does. To an attack, a slot whose neighbour is silent is empty.
 
     Args:
         schedule: the mixing matrix of each round.
@@ -32,6 +36,8 @@ class AttackedNetwork(Network):
     >>> net.receive_each()[0].squeeze(-1).tolist()
     [[0.0, 0.0], [-3.0, 0.0], [-3.0, 0.0]]
     """
+
+    _senders: Tensor  # `neighbours`, with −1 for those that the last message does not come from
 
     def __init__(self, schedule: Schedule, attack: Attack, seed: int = 0) -> None:
         super().__init__(schedule, seed=seed)
@@ -55,7 +61,7 @@ class AttackedNetwork(Network):
         self.receive(*rows)
 
     def send(self, *parts: Tensor | Payload) -> None:
-        self._parts = tuple(p.dense().clone() if isinstance(p, Payload) else p.clone() for p in parts)
+        self._parts = tuple(map(_copy_rows, parts))
         super().send(*parts)
 
     def send_each(self, *parts: Tensor | Payload) -> None:
@@ -66,6 +72,18 @@ class AttackedNetwork(Network):
             )
         self._parts = ()
         super().send_each(*parts)
+
+    def _send(self, parts: tuple[Tensor | Payload, ...], addressed: bool) -> None:
+        super()._send(parts, addressed)
+        self._senders = self.neighbours
+        if isinstance(message := parts[-1], Masked):
+            is_sent = message.used > 0
+            if addressed:
+                leaves, arrives = self._addressed_places.inside
+                is_heard = torch.zeros_like(is_sent).index_put_((arrives,), is_sent[leaves]).view_as(self._senders)
+            else:
+                is_heard = is_sent[self._senders]
+            self._senders = self._senders.where(is_heard, -1)
 
     def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
         self._check_collective_allowed()
@@ -111,7 +129,7 @@ class AttackedNetwork(Network):
 
     def _attacked_slots(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Return the indices (targets, slots) where an honest worker receives from an attacker, and the neighbour table."""
-        neighbours = self.neighbours
+        neighbours = self._senders
         targets, columns = (self._is_attacker[neighbours] & ~self._is_attacker[:-1, None]).nonzero(as_tuple=True)
         return (targets, columns), neighbours
 
@@ -121,7 +139,7 @@ class AttackedNetwork(Network):
         Return None if no honest worker has an attacker as a neighbour, or if `heard` is not floating-point.
         """
         targets, columns = slots
-        neighbours = self.neighbours
+        neighbours = self._senders
         if not len(targets) or not heard.is_floating_point():
             return None
         honest = (neighbours >= 0) & ~self._is_attacker[neighbours]
@@ -138,3 +156,10 @@ class AttackedNetwork(Network):
                 f"`seen.targets`, but returned {found}"
             )
         return messages.reshape(-1, *heard.shape[2:]).to(heard)
+
+
+def _copy_rows(part: Tensor | Payload) -> Tensor:
+    """Return the values (n, …) of a message part. An attacker also knows what a silent worker would have sent."""
+    if isinstance(part, Masked):
+        return replace(part, lengths=torch.ones_like(part.lengths)).dense().nan_to_num(0, 0, 0)
+    return part.dense().clone() if isinstance(part, Payload) else part.clone()

@@ -17,7 +17,8 @@ from gossip.network.payload import Payload, refuse_in
 class Masked(Payload):
     """The parts of a message as one payload of variable length, in which a row that is not sent has no bytes, and decodes to 0.
 
-    The lengths belong to the header, so the meter counts only the bytes of the rows that are sent.
+    It is the last part of its message. Its lengths and the parts before it, such as the mask, belong to the header. So the meter
+    counts only the bytes of the rows that are sent.
 
     Attributes:
         lengths: (rows,) the number of bytes that each row sends.
@@ -39,20 +40,24 @@ class Masked(Payload):
     def of(cls, parts: tuple[Tensor | Payload, ...], is_sent: Tensor, *dense: Tensor) -> Masked:
         """Pack the parts, whose decoded values are `dense`.
 
-        `is_sent` has a truth value for each of their rows. If it has K times as many, each row is repeated for K slots.
+        `is_sent` is (m,), or (m, K) for `Network.send_each`. The parts then have m · K rows, or m rows that serve all slots.
+
+        Raises:
+            NotFinite: a row that is sent holds NaN or an infinity. The others may.
         """
         form = MessageCodec.from_parts(parts, lambda index, rows: rows)
-        m = len(dense[0])
-        copies = len(is_sent) // m
-        for rows in dense:  # what is not sent may be NaN
-            refuse_in(rows.reshape(m, -1).masked_fill(~is_sent.view(m, copies).any(1, keepdim=True), 0))
-        data = torch.cat([part.flatten().contiguous().view(torch.uint8).view(m, -1) for part in form.tensors], 1)
-        lengths = torch.full((m,), data.shape[1], device=data.device)
+        count = len(dense[0])
+        data = torch.cat([_as_bytes(part).view(count, -1) for part in form.tensors], 1)
+        lengths = torch.full((count,), data.shape[1], device=data.device)
         if (used := form.used) is not None:
             lengths += used.to(data.device) - form.tensors[-1].shape[1]
         dtype = reduce(torch.promote_types, (rows.dtype for rows in dense))
         like_rows = data.new_empty((0, sum(rows[0].numel() for rows in dense)), dtype=dtype)
-        return cls(lengths.repeat_interleave(copies) * is_sent, data.repeat_interleave(copies, 0), form, like_rows)
+        is_copy_sent = is_sent.reshape(count, -1)
+        data = data[:, None].expand(*is_copy_sent.shape, -1).flatten(0, 1)
+        message = cls((lengths[:, None] * is_copy_sent).flatten(), data, form, like_rows)
+        refuse_in(message.dense().view(len(is_sent), -1))
+        return message
 
     def parts(self) -> tuple[Tensor, ...]:
         return self.lengths, self.data
@@ -81,3 +86,8 @@ class Masked(Payload):
             rows = [payload.dense().reshape(len(sent), -1) for payload in self.form.with_tensors(tensors).payloads]
             result[sent] = torch.cat(rows, 1).to(result.dtype)
         return result
+
+
+def _as_bytes(part: Tensor) -> Tensor:
+    """Return the bytes of a tensor as a vector. A single element counts as contiguous with any stride, but `view` needs 1."""
+    return part.contiguous().as_strided((part.numel(),), (1,)).view(torch.uint8)
