@@ -16,6 +16,7 @@ from gossip.network._masked import Masked
 from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
 from gossip.network.payload import Payload
+from gossip.network.staging import blame_slots
 from graphs import Incompatible
 from graphs.numbers import whole
 
@@ -302,6 +303,10 @@ class Round(Step):
                 self._sent.add(index)
                 return payload
         return None
+
+    def _explain(self, error: RuntimeError) -> None:
+        if self._has_heard or self._usage.reads_slots:
+            blame_slots(error, (*self._net.neighbours.shape, self._state.x.shape[1]), self._state.x.dtype)
 
     def _finish(self) -> None:
         name = self._name

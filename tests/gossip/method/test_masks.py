@@ -160,13 +160,14 @@ def formula(round, **members):
 
 def keep_large(x):
     """`THRESHOLD` sends a count, the values and a byte of indices."""
-    return x * (abs(x) >= 0.5), THRESHOLD(torch.tensor(x)[None]).bits // 8
+    kept = abs(x) >= 0.5
+    return x * kept, 4 + 8 * kept.sum() + kept.any()
 
 
 THRESHOLD = gossip.Threshold(0.5, ratio=1.0, relative=False)
 COMPRESSED = {
     "whole": (gossip.Identity(), lambda x: (x, WHOLE)),
-    "half": (gossip.Cast("float16"), lambda x: (x.astype(np.float16).astype(float), 2 * D)),
+    "half": (gossip.Cast("float16"), lambda x: (x.astype(np.float16).astype(float), 2 * D + 8)),  # with a scale
     "of variable length": (THRESHOLD, keep_large),
 }
 
@@ -318,7 +319,8 @@ def test_heard_is_0_for_lost_messages_and_failed_workers():
     for record in records:
         if record.round:
             x = record.x.nan_to_num()
-            assert torch.equal(x[:, :N].sum(1), x[:, N]) and not x[:, :N][~full].any()
+            assert torch.equal(x[:, :N].sum(1), x[:, N])
+            assert not x[:, :N][~full].any()
             assert x[:, N].sum() == record.messages - messages
             assert record.round <= 10 or not x[:, 4].any()
             lost += x[0, N] < 2
@@ -507,14 +509,27 @@ class Shared(gossip.Method):
 @pytest.mark.parametrize("options", [{"local_steps": 2}, {"local_steps": 2, "faults": Kill(1, round=2, back=4)}])
 def test_shared_draws_are_equal_at_all_workers_and_follow_the_seed(options):
     first, again, other = (simulate(Shared(), x0=X0[0], seed=seed, **options).x for seed in (0, 0, 1))
-    assert torch.equal(first, first[:1].expand(N, D)) and torch.equal(first, again)
-    assert first[0].std() > 1 and (first - other).abs().max() > 1
+    assert torch.equal(first, first[:1].expand(N, D))
+    assert torch.equal(first, again)
+    assert first[0].std() > 1
+    assert (first - other).abs().max() > 1
 
 
 def test_shared_draws_are_those_of_the_simulation_under_wrap():
     models, bits, *_ = zip(*wrapped_in_threads(N, partial(train, method=Shared(), stops=(3,))))
     torch.testing.assert_close(torch.stack(models), simulate(Shared()).x, rtol=0, atol=1e-12)
     assert sum(bits) == 0
+
+
+@pytest.mark.integration
+@needs_compiler
+def test_compiled_rounds_have_the_same_ids_and_shared_draws():
+    class Named(Shared):
+        def round(self, s, run):
+            super().round(s, run)
+            s.x = s.x - run.lr * run.grad(s.x) + run.edges @ run.ids.to(s.x)
+
+    assert compare(Named(), mixing=KITE, local_steps=2) is None
 
 
 def test_pick_is_uniform_and_differs_between_calls():

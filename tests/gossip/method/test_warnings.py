@@ -89,6 +89,23 @@ def test_compressed_messages_on_a_changing_graph_get_one_warning_and_no_caveat(s
     assert not isinstance(text, Caveat)
 
 
+class AnyGraph:
+    requires = frozenset({"doubly_stochastic", "contractive"})
+
+
+class QuantizedOnAnyGraph(AnyGraph, Quantized): ...
+
+
+class QuantizedOnOneGraph(Quantized):
+    requires = frozenset({"static"})
+
+
+def test_own_requirements_without_static_answer_the_warning_about_compressed_messages(said):
+    assert said(QuantizedOnAnyGraph(), faults=Drop(0.2)) == []
+    with pytest.warns(UserWarning, match="forced"):
+        assert "only in their round" in said(QuantizedOnOneGraph(), faults=Drop(0.2), force=True)[-1]
+
+
 class Unmasked(gossip.Method):
     def round(self, s, run):
         s.x = s.x + 0.1 * (run.neighbours(s.x) - s.x).sum(0)
