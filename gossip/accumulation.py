@@ -61,6 +61,17 @@ def with_label_smoothing(task: Any, smoothing: float) -> Any:
     return task
 
 
+def _with_full_gradients(task: Any) -> Any:
+    """Return a stand-in whose `gradient` uses all samples of each worker, or None if the task has none."""
+    if isinstance(task, Accumulated):
+        return _with_full_gradients(task.task)
+    if isinstance(task, Smoothed):
+        full = _with_full_gradients(task.task)
+        return None if full is None else Smoothed(full, task.smoothing)
+    # Look at the class: a wrapper with another gradient may forward the call to its inner task.
+    return task._with_full_gradients() if hasattr(type(task), "_with_full_gradients") else None
+
+
 class _Around:
     """The base of task wrappers that compute their own gradients, and forward all other attributes to the wrapped task."""
 

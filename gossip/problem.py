@@ -119,9 +119,13 @@ class Problem:
             found[name] = torch.stack(values).detach()
         return found
 
-    def _full_gradient(self, x: Tensor, workers: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the gradients (m, d) without noise, the losses (m,), and their costs (m,) in batches."""
-        return *self._differentiate(x, workers), torch.ones(len(x), dtype=torch.float64, device="cpu")
+    def _with_full_gradients(self) -> "Problem | None":
+        """Return a copy without noise, unless a subclass makes its own gradients."""
+        if getattr(self.gradient, "__func__", None) is not Problem.gradient:
+            return None
+        full = copy.copy(self)
+        full._noise = 0.0
+        return full
 
     def _differentiate_all(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return the gradients (n, d) and the losses (n,) of all workers at one vector x (d,)."""
