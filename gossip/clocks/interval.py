@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._method.engine import on_network
+from gossip._method.engine import is_method, on_network
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back
@@ -49,6 +49,7 @@ def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make
     before = intervals.count_steps(engine.rounds)
     counts = intervals.count_steps(engine.rounds + 1) - before
     first_steps = torch.from_numpy(before)[workers]
+    last_steps = first_steps.clone()  # so far
     local_counts = counts[workers.numpy()]
     optimizers = [each for each in tree.optimizers(engine.state).values() if isinstance(each, RowOptimizers)]
     for step in range(counts.max()):
@@ -59,10 +60,15 @@ def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make
             engine.compute(SelectableGradient(lambda rows: make_gradient(rows, first_steps[rows])))
             local_counts = local_counts * np.asarray(engine.stepped)
         elif step == 0:  # Every worker takes this step. With overlap, the engine sends its message first.
-            engine.compute(make_gradient(slice(None), first_steps))
+            engine.compute(make_gradient(slice(None), last_steps))
         else:
             ranges = list(_find_ranges(local_counts > step))
             _compute_rows(engine, [(rows, make_gradient(rows, first_steps[rows] + step)) for rows in ranges])
+    if is_method(
+        engine.algorithm
+    ):  # its round keeps the first `grad`, but needs the batch and the rate of the last step
+        last_steps += torch.from_numpy(local_counts - 1)
+        engine.state.batch = engine.state.batch._replace(lr=engine.state.opt.lr)
 
 
 def _find_ranges(mask: np.ndarray) -> Iterator[slice]:
