@@ -275,6 +275,7 @@ def lockstep(
     *,
     aside: Aside = contextlib.nullcontext,
     _on_loss: Callable[[int], None] | None = None,
+    _uncounted: StepGradient | None = None,
 ) -> Iterator[tuple[int, State]]:
     """Run rounds `start` to `rounds` − 1, yielding (rounds done, state) after each; see `Rounds`.
 
@@ -299,7 +300,12 @@ def lockstep(
         if callable(local_steps):
             count = whole("local_steps", local_steps(round, engine.models), 1)
         for steps_to_follow in reversed(range(count)):
-            grad = BatchGradient(lambda x, step=step: checked_gradient(gradient, x, step), aside, on_loss=_on_loss)
+            grad = BatchGradient(
+                lambda x, step=step: checked_gradient(gradient, x, step),
+                aside,
+                on_loss=_on_loss,
+                uncounted=None if _uncounted is None else lambda x, step=step: _uncounted(x, step),
+            )
             engine.compute(grad, counts=steps_to_follow < counted)
             step += 1
         engine.exchange()

@@ -194,9 +194,8 @@ class Counting(gossip.Method):
 def test_start_after_a_failure_resets_the_variables_but_not_the_models(said):
     cost = gossip.Cost(gossip.work.Constant(1.0))
     [text] = said(Counting(), faults=[Kill(0, round=2), Kill(3, round=4)], graph=graphs.complete(N), cost=cost)
-    assert (
-        text
-        == "Counting restarts, as it does after a failure. Its start has reset s.first, s.count, and the models stay."
+    assert text.startswith(
+        "Counting restarts, as it does after a failure. Its start has reset s.first, s.count, and the models stay. A first step"
     )
     assert said.records[-1].x[[1, 2, 4], :5].tolist() == [[7, 5, 2, i, N] for i in (1, 2, 4)]
 
