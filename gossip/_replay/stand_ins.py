@@ -55,6 +55,10 @@ class RecordingNetwork(Network):
 class UnreadMeter(Meter):
     """A meter that only keeps a log."""
 
+    def record(self, edges: Edges, bits: int, messages: int = 1) -> None:
+        if self.log is not None:
+            self.log.append((edges, bits, messages))
+
     def add(self, edges: Edges, bits: int, messages: int) -> None:
         """Count nothing. The `log` has the messages."""
 
