@@ -45,6 +45,7 @@ GROUPS = (
     "method",
     "nodes",
     "peers",
+    "problem",
     "python_sweep",
     "race",
     "repeated",
