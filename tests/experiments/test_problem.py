@@ -42,7 +42,7 @@ class Line:
     def evaluate(self, x):
         return {"error": (x - self.b.mean()).abs().sum(1)}
 """
-MINE = {}
+MINE = {"__name__": "__main__"}
 exec(SOURCE, MINE)
 PROBLEM = MINE["problem"]
 QUIET = {"rounds": 10, "folder": None, "progress": False}
@@ -63,7 +63,7 @@ def simulate(task=PROBLEM, algorithm=None, **options):
 def test_a_run_equals_the_simulation_of_its_seed_and_has_no_note(capsys):
     result = experiments.run(PROBLEM, seed=3, keep_best="loss", **QUIET)
     assert result.models.equal(simulate(seed=3))
-    assert not capsys.readouterr().out
+    assert capsys.readouterr() == ("", "")
     assert not records.read(result.folder).notes
     assert result["eval/average/suboptimality"] == pytest.approx(result[DISTANCE] ** 2 / 2)
     for name in ("loss", "gradient_norm", "suboptimality", "distance"):
@@ -83,7 +83,7 @@ def test_independent_starts_lie_around_x0():
 
 def test_weight_decay_gets_a_caveat_on_the_metrics(capsys):
     experiments.run(PROBLEM, weight_decay=0.1, **QUIET)
-    assert "metrics leave out the optimizer's weight_decay=0.1" in capsys.readouterr().out
+    assert "metrics leave out the optimizer's weight_decay=0.1" in capsys.readouterr().err
 
 
 @pytest.mark.skipif(native.compiler() is None, reason="needs a C++ compiler")
@@ -128,11 +128,11 @@ def test_problems_that_differ_in_one_argument_have_different_identities():
 
 
 def count_runs(results):
-    return [len(runs) for runs in experiments.compare(results).groups.values()]
+    return [len(runs) for runs in experiments.compare(results).members.values()]
 
 
 def test_runs_on_other_global_data_are_told_apart():
-    namespace = {}
+    namespace = {"__name__": "__main__"}
     loss = eval("lambda x, i: (x - targets[i]).square().sum()", namespace)
     results = []
     for last in (0.0, 5.0):
