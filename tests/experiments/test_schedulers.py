@@ -121,7 +121,7 @@ def test_budget_stretches_only_the_length_of_a_custom_scheduler():
         ("scheduler=inverse_sqrt scheduler.offset=0", "offset must be positive"),
         ("schedule=redrawn", "needs a random topology"),
         (f"{REDRAWN} algorithm=choco", "differs from W"),
-        ("task=mine.py:linear", "task=python task.path"),
+        ("task=mine.py:linear", "Missing mandatory value: task.optimizer"),
         ("task=folder/mine.py", "task=python task.path"),
     ],
 )
