@@ -188,7 +188,8 @@ def _collect_plot_data(result: Comparison, worker_curves: list[dict[str, Any]]) 
     for panel, column in enumerate(groups.values()):
         for method, members in column.items():
             rounds = curve(members, "round", "round").x
-            sampled = {key: _sample_curve(members, key, rounds, result.interval) for key in keys}
+            seeds = [result._seeds.get(run.folder) for run in members]
+            sampled = {key: _sample_curve(members, seeds, key, rounds, result.interval) for key in keys}
             series.append(describe(method, panel, {key: parts for key, parts in sampled.items() if parts is not None}))
             series[-1]["diverged"] = any(run.diverged for run in members)
     (x, y), *_ = next(iter(result.curves.values()))
@@ -222,13 +223,13 @@ def _collect_plot_data(result: Comparison, worker_curves: list[dict[str, Any]]) 
 
 
 def _sample_curve(
-    members: Sequence[Run], key: str, rounds: Sequence[float], interval: str
+    members: Sequence[Run], seeds: Sequence[str | None], key: str, rounds: Sequence[float], interval: str
 ) -> list[list[float | None]] | None:
     """Return a metric's mean or median and its interval bounds at evenly spaced `rounds`, or None if it has no data.
 
     `rounds` are those that all runs evaluated. Every key is sampled at the same ones.
     """
-    full = curve(members, "round", key, interval)
+    full = curve(members, "round", key, interval, seeds=seeds)
     if not full.x:
         return None
     positions = {round: k for k, round in enumerate(full.x)}

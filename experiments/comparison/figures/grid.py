@@ -194,9 +194,8 @@ class Grid:
                 stat = row[metric]
             else:
                 runs = column.members[row["label"]]
-                stat = Stat.over(
-                    (curves.final_value(run, metric, curves.end(run, at), last) for run in runs), self.interval
-                )
+                values = [curves.final_value(run, metric, curves.end(run, at), last) for run in runs]
+                stat = Stat.over(values, self.interval, column.seeds[row["label"]])
             low, high = stat.interval or (stat.mean - stat.error, stat.mean + stat.error)
             for part, value in zip(line, (x, stat.mean, low, high)):
                 part.append(value if math.isfinite(value) else math.nan)

@@ -6,13 +6,14 @@ from dataclasses import replace
 
 from experiments.comparison.selection import labels
 from experiments.comparison.selection.stated import list_keys
-from experiments.record.provenance.settings import LABELS, dump, extract_part, extract_setting, flatten_config
+from experiments.record.provenance.settings import CALLED, LABELS, dump, extract_part, extract_setting, flatten_config
 from experiments.record.records import Run
 
 # Header keys added for comparisons
 _FOLLOWERS = "followers"  # the unreadable config keys that the labels determine
 _TWINS = "twins"  # the key of a hidden value → the label that has the same value in every run
 _ACCOUNTED = "accounted"  # label → the config keys of the argument after which it is called, if they follow from it
+_DETAILS = "details"  # label → the keys of that argument's code and hidden values, if they follow from it
 
 # The config keys of the arguments, other than those that have the argument's name.
 _ARGUMENTS = {
@@ -24,14 +25,15 @@ _ARGUMENTS = {
 }
 
 
-def mark_keys(runs: list[Run], guessed: Collection[str]) -> list[Run]:
-    """Note in each header which keys follow from the labels, among the hashes and the `guessed` ones."""
+def mark_keys(runs: list[Run], guessed: Mapping[str, str]) -> list[Run]:
+    """Note in each header which keys follow from the labels, among the hashes and the `guessed` ones, each with its path."""
     if not any(run.header.get(LABELS) for run in runs):
         return runs
     added = {
         _FOLLOWERS: _find_followers(runs, guessed),
         _TWINS: {key: label for key in guessed for label in list_keys(runs) if _is_twin(key, label, runs)},
         _ACCOUNTED: {label: _list_accounted(label, runs) for label in list_keys(runs)},
+        _DETAILS: {label: _list_details(label, runs, guessed) for label in list_keys(runs)},
     }
     return [replace(run, header=run.header | added) for run in runs]
 
@@ -53,13 +55,21 @@ def _list_accounted(label: str, runs: Sequence[Run]) -> list[str]:
     """Return the config keys that a label such as "dataset" or "loss_name" is called after, if they follow from it."""
     argument = label.removesuffix("_name")
     keys = _ARGUMENTS.get(argument, [argument] if argument != label else [])
+    return [key for key in keys if _follows(key, label, runs)]
+
+
+def _list_details(label: str, runs: Sequence[Run], guessed: Mapping[str, str]) -> list[str]:
+    argument = label.removesuffix("_name")
+    keys = [key for key, path in guessed.items() if path.removesuffix(CALLED).partition(".")[0] == argument]
+    if argument in ("model", "loss"):  # the version of the user's code includes their source
+        keys.append("code")
+    return [key for key in keys if _follows(key, label, runs)]
+
+
+def _follows(key: str, label: str, runs: Sequence[Run]) -> bool:
     values = [dump(run.config.get(label)) for run in runs]
-
-    def follows(key: str) -> bool:
-        parts = [dump(extract_part(labels.get(run.effective, key))) for run in runs]
-        return len(set(zip(values, parts))) == len(set(values))
-
-    return list(filter(follows, keys))
+    parts = [dump(extract_part(labels.get(run.effective, key))) for run in runs]
+    return len(set(zip(values, parts))) == len(set(values))
 
 
 def name_components(runs: Sequence[Run], shown: Collection[str]) -> labels.Choices:
@@ -102,4 +112,5 @@ def list_synonyms(run: Run, keys: Collection[str]) -> list[str]:
 
 def is_accounted_for(key: str, run: Run, shown: Collection[str]) -> bool:
     """Return whether a shown label is called after the argument that this config key describes, and determines its value."""
-    return any(key in keys and label in shown for label, keys in run.header.get(_ACCOUNTED, {}).items())
+    named = [*run.header.get(_ACCOUNTED, {}).items(), *run.header.get(_DETAILS, {}).items()]
+    return any(key in keys and label in shown for label, keys in named)

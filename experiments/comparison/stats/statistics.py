@@ -2,16 +2,18 @@
 
 | interval | meaning |
 |---|---|
-| `se` | mean ± standard error, s / √m over m runs |
-| `std` | mean ± standard deviation s of the runs |
+| `se` | mean ± standard error, s / √m over m seeds |
+| `std` | mean ± standard deviation s of the seeds |
 | `t` | mean ± t · s / √m: the 95 % interval for roughly normal values; suitable for few seeds |
-| `bootstrap` | mean, and the middle 95 % of the means of 2,000 resamples; for ten runs or more |
-| `median` | median, and the 95 % interval of its order statistics; below six runs their whole range |
+| `bootstrap` | mean, and the middle 95 % of the means of 2,000 resamples; for ten seeds or more |
+| `median` | median, and the 95 % interval of its order statistics; below six seeds their whole range |
+
+Runs that share a seed, as after `pool=`, are not independent, so they count once, with their mean.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any, NamedTuple
@@ -51,7 +53,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class Stat:
-    """A mean over runs with its standard error, which is NaN for one run. `of` counts all runs, `n` those with a value.
+    """A mean over seeds with its standard error, which is NaN for one seed. `of` counts all runs, `n` those with a value.
 
     For other intervals than `se`, `mean` may be a median, `error` is half of a symmetric interval, and `interval` has the ends of
     an asymmetric one. A mean of infinity with n = 0 means that no run reached the target.
@@ -79,7 +81,9 @@ class Stat:
         of = len(values)
         if not present:
             return cls(math.nan, math.nan, 0, of)
-        centre, low, high = (float(v[0]) for v in spread(np.array(present)[:, None], interval))
+        present_seeds = [seed for seed, v in zip(seeds or (), values) if v is not None]
+        by_seed = reduce_by_seed(np.array(present)[:, None], present_seeds)
+        centre, low, high = (float(v[0]) for v in spread(by_seed, interval))
         sample = Sample.collect(values, seeds)
         if interval in ("se", "std", "t"):
             return cls(centre, high - centre, n, of, None, sample)
@@ -103,7 +107,8 @@ class Stat:
         sample = Sample.collect(values, seeds)._replace(is_cost=True)
         if interval != "median":
             return replace(cls.over(values, interval, seeds), sample=sample)
-        stat = cls.over((math.inf if v is None else v for v in values), interval)
+        costs = np.array([math.inf if v is None else v for v in values])
+        stat = cls.over(reduce_by_seed(costs, seeds, np.median), interval)  # one miss would make a mean infinite
         return cls(stat.mean, math.nan, count, len(values), stat.interval, sample)
 
     def __str__(self) -> str:
@@ -117,6 +122,27 @@ class Stat:
             centre, lower, upper = (_format_to_error(value, half_width) for value in (self.mean, low, high))
             text = f"{centre} [{lower}, {upper}]"
         return text if self.n == self.of else f"{text} ({self.n}/{self.of})"
+
+
+def group_by_seed(seeds: Sequence[Hashable]) -> list[list[int]]:
+    """Return the indices of each seed's runs. A run that states no seed is a group by itself."""
+    runs_by_seed = defaultdict(list)
+    for run, seed in enumerate(seeds):
+        runs_by_seed[object() if str(seed) == "None" else seed].append(run)
+    return list(runs_by_seed.values())
+
+
+def reduce_by_seed(values: NDArray, seeds: Sequence[Hashable] | None, reduce: Callable[..., Any] = np.mean) -> NDArray:
+    """Replace the values (m, …) of the runs that share a seed by their mean.
+
+    >>> reduce_by_seed(np.array([1.0, 2.0, 5.0]), [0, 0, 1]).tolist()
+    [1.5, 5.0]
+    """
+    groups = group_by_seed(seeds or ())
+    if len(groups) in (0, len(values)):
+        return values
+    with np.errstate(all="ignore"):  # diverged runs may have infinities of both signs
+        return np.stack([reduce(values[runs], axis=0) for runs in groups])
 
 
 def spread(values: NDArray, interval: str = "se") -> tuple[NDArray, NDArray, NDArray]:

@@ -22,15 +22,15 @@ FORMATS = ("text", "markdown", "latex", "csv", "parquet")
 # interval → what a cell shows, and what the columns of CSV hold
 _MEANINGS = {
     "se": ("mean ± standard error", "error is the standard error of the mean"),
-    "std": ("mean ± standard deviation", "error is the standard deviation of the runs"),
+    "std": ("mean ± standard deviation", "error is the standard deviation of the seeds"),
     "t": ("mean ± 95 % confidence interval (t)", "error is half the 95 % confidence interval of the mean (t)"),
     "bootstrap": (
         "mean [95 % confidence interval (bootstrap)]",
         "low and high are the 95 % confidence interval of the mean (bootstrap)",
     ),
     "median": (
-        "median [95 % confidence interval, or the range if there are fewer than 6 runs]",
-        "low and high are the 95 % confidence interval of the median (below 6 runs their range)",
+        "median [95 % confidence interval, or the range if there are fewer than 6 seeds]",
+        "low and high are the 95 % confidence interval of the median (below 6 seeds their range)",
     ),
 }
 
