@@ -268,5 +268,9 @@ def _find_input_shape(options: dict[str, Any], shape: Sequence[int]) -> Sequence
 def _augmented(shape: torch.Size, mirror: bool, inputs: Tensor, keys: Tensor, shift: int | None = None) -> Tensor:
     images = inputs.view(*inputs.shape[:2], *shape)
     if shift is None:
-        shift = (min(shape[1:]) + 4) // 8
+        shift = _choose_shift(shape)
     return shifted_and_mirrored(images, keys, shift, mirror).view(inputs.shape)
+
+
+def _choose_shift(shape: Sequence[int]) -> int:
+    return (min(shape[1:]) + 4) // 8

@@ -25,7 +25,7 @@ X = torch.linspace(-1, 1, 96).reshape(24, 4)
 DATA = X, torch.arange(24) % 3
 GROUPS = (
     *("task", "task/model", "partition", "topology", "weights", "schedule", "algorithm", "compressor"),
-    *("optimizer", "scheduler", "attack", "faults", "clock"),
+    *("optimizer", "scheduler", "attack", "faults", "clock", "cost/work"),
 )
 # The options that the setup leaves out, as "group.option", or "option" in any group.
 LEFT_OUT = {
@@ -79,6 +79,9 @@ def place(base, group, node):
         config["algorithm"][group] = node
     elif group in ("partition", "task/model"):
         config["task"][group.removeprefix("task/")] = node
+    elif group == "cost/work":  # it shapes the updates only if the workers go at their own pace
+        config["clock"] = {"kind": "live"}
+        config["cost"] = {"_target_": "gossip.Cost", "work": node}
     elif group in ("topology", "weights"):
         config["weights"] = config["schedule"]["mixing"] = node
     return config | {group: node}
@@ -185,7 +188,10 @@ def in_groups(parameters):
             {"algorithm": gossip.RobustGossip(rule="geometric_median"), "graph": "complete"},
             "steps=8, nu=0.1), complete, 4",
         ),
-        ({"algorithm": gossip.ADPSGD()}, "ADPSGD, asynchronous clock, ring, 4 workers"),
+        (
+            {"algorithm": gossip.ADPSGD()},
+            "ADPSGD, asynchronous clock, one random neighbour per exchange, ring, 4 workers",
+        ),
         ({"algorithm": "allreduce"}, "method: AllReduce, 4 workers\n"),
         ({"algorithm": gossip.DPSGD(gossip.clipped(gossip.sgd, 2.0))}, "clip=2, SGD(lr=0.1), no scheduler"),
         ({"optimizer": "adamw"}, "AdamW(lr=0.001, betas=[0.9, 0.999], eps=1e-08, weight_decay=0.01)"),
