@@ -32,9 +32,7 @@ def step_unscheduled(opt: Any, x: Tensor, g: Tensor, options: Sequence[Options],
     groups = opt.optimizer.param_groups
     present = [{name: group[name] for name in changed} for group, changed in zip(groups, options)]
     _update(groups, options)
-    last_tick = getattr(opt, "last_tick", None)
-    if last_tick is not None:
-        opt.last_tick = 0
+    opt._holds_schedule = True
     try:
         if where is None or where.all():
             opt.step(x, g)
@@ -46,8 +44,7 @@ def step_unscheduled(opt: Any, x: Tensor, g: Tensor, options: Sequence[Options],
         opt._stepped_by_algorithm = True  # also if all are idle
     finally:
         _update(groups, present)
-        if last_tick is not None:
-            opt.last_tick = last_tick
+        opt._holds_schedule = False
 
 
 def _update(groups: list[Options], changes: Sequence[Options]) -> None:

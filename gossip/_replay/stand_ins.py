@@ -125,6 +125,9 @@ class RecordingOptimizer(Twin):
         self._set_options()
 
     def step(self, x: Tensor, g: Tensor) -> None:
+        if self._holds_schedule:  # a `Method` sets the options of its step, and restores them
+            super().step(x, g)
+            return
         self.check_options()
         scheduler = self.scheduler
         self.scheduler = None

@@ -203,7 +203,8 @@ class RowOptimizers(LocalOptimizer):
     def step(self, x: Tensor, g: Tensor) -> None:
         """Step all rows, and advance the schedule."""
         self.step_rows(range(self.m), x, g)
-        self.advance_schedule()
+        if not self._holds_schedule:
+            self.advance_schedule()
 
     def _leave_out_step(self) -> None:
         self.advance_schedule()
