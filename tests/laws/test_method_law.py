@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR
 
 import gossip
 import graphs
@@ -27,13 +27,13 @@ from tests.support.wrapped_threads import wrapped_in_threads
 
 N, ROUNDS = 5, 6
 SGD = partial(torch.optim.SGD, lr=0.05)
-SCHEDULED = gossip.scheduled(SGD, partial(CosineAnnealingLR, T_max=40))
 DECAYING = gossip.scheduled(partial(SGD, weight_decay=0.1), partial(CosineAnnealingLR, T_max=40))
 PAIRS = {
-    "D-PSGD": (methods.DPSGD, gossip.DPSGD),
-    "local SGD": (methods.LocalSGD, gossip.DPSGD),
-    "tracking": (methods.Tracking, gossip.GradientTracking),
-    "CHOCO": (methods.Choco, partial(gossip.Choco, compressor=gossip.TopK(0.25), gamma=0.3)),
+    "D-PSGD": (methods.SteppedDPSGD, gossip.DPSGD),
+    "local SGD": (methods.SteppedLocalSGD, gossip.DPSGD),
+    "own step": (methods.LocalSGD, gossip.DPSGD),  # without `uses_optimizer`
+    "tracking": (methods.SteppedTracking, gossip.GradientTracking),
+    "CHOCO": (methods.SteppedChoco, partial(gossip.Choco, compressor=gossip.TopK(0.25), gamma=0.3)),
 }
 COST = gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), 3, [1]), gossip.Links(0.005, 1e5))
 GENERATOR = torch.Generator().manual_seed(0)
@@ -52,14 +52,13 @@ class Net(nn.Module):
         return self.layers(x)
 
 
-def make_neural_task():
-    return Supervised(Net, (X, Y), (X, Y), iid, N, batch=4, dtype="float64")
+def make_neural_task(model=Net):
+    return Supervised(model, (X, Y), (X, Y), iid, N, batch=4, dtype="float64")
 
 
 EXEMPT = gossip.state.decay.WithoutDecay(partial(SGD, weight_decay=0.1), {"layers.0.bias", "layers.1.weight"})
 OPTIONS = {
     "nothing": {"optimizer": SGD},
-    "weight decay": {"optimizer": DECAYING},
     "seed": {"seed": 3},
     "every": {"every": 4},
     "different starts": {"x0": APART},
@@ -77,6 +76,12 @@ OPTIONS = {
     "budget of bytes": {"rounds": None, "budget": "megabytes:0.001"},
     "budget of time": {"rounds": None, "budget": "simulated:0.3", "cost": COST},
     "kill and return": {"faults": Kill(2, round=2, back=4), "cost": COST},
+    "a return with Adam": {"faults": Kill(2, round=2, back=4), "optimizer": torch.optim.Adam},
+    "an interval with Adam": {"interval": 0.035, "cost": COST, "optimizer": torch.optim.Adam},
+    "compiled momentum": {
+        "compile": True,
+        "optimizer": gossip.scheduled(partial(SGD, momentum=0.9), partial(CosineAnnealingLR, T_max=9)),
+    },
     "cut": {"faults": Cut((0, 1), round=2, until=4), "mixing": graphs.complete(N)},
     "lost messages": {"faults": Drop(0.3)},
     "attack": {"attack": gossip.attacks.SignFlip((0,))},
@@ -87,24 +92,37 @@ OPTIONS = {
     "exempt parameters": {"task": make_neural_task, "optimizer": EXEMPT},
     "compile": {"compile": True, "cost": COST, "every": 3},
     "momentum": {"optimizer": partial(SGD, momentum=0.9)},
-    "Adam": {"optimizer": torch.optim.Adam},
+    "Adam": {
+        "optimizer": gossip.scheduled(
+            partial(torch.optim.AdamW, lr=0.05), partial(OneCycleLR, max_lr=0.1, total_steps=9)
+        )
+    },
+    "Adafactor": {"optimizer": torch.optim.Adafactor, "task": partial(make_neural_task, partial(nn.Linear, 4, 3))},
     "clipping": {"optimizer": gossip.clipped(SGD, 0.1)},
     "overlap": {"overlap": True},
     "asynchronous": {"clock": gossip.Asynchronous()},
     "live": {"clock": "live", "eager_bytes": 1000},
     "nonfinite": {"nonfinite": "skip"},
 }
-STEPS = "local steps", "a function for local steps", "interval"
-RESTARTS = "kill and return", "cut"
+STEPS = "local steps", "a function for local steps", "interval", "an interval with Adam"
+RESTARTS = "kill and return", "a return with Adam", "cut"
+OPTIMIZERS = (
+    "momentum",
+    "compiled momentum",
+    "Adam",
+    "a return with Adam",
+    "an interval with Adam",
+    "Adafactor",
+    "clipping",
+)
 # (options, methods, the refusal or None if the results differ, the reason)
 EXCEPTIONS = [
-    (("momentum", "Adam", "clipping"), PAIRS, "plain SGD", "the formulas hold the whole update"),
+    (OPTIMIZERS, ["own step"], "plain SGD", "the formulas hold the whole update"),
     (("overlap",), PAIRS, "no overlapped form", "a round has its own order of gradients and exchanges"),
     (("asynchronous", "live"), PAIRS, "has synchronous rounds", "these clocks have no rounds"),
     (("nonfinite",), PAIRS, "is not supported", "any variable may remember the NaN"),
     (("no edges",), PAIRS, "contractive", "only the built-in D-PSGD is the baseline without communication"),
     (STEPS, ["D-PSGD"], "defines no local_step", "this form has its step inside the round"),
-    (("weight decay", "exempt parameters"), ["tracking"], None, "run.grad has the decay, which the built-in adds to y"),
     (
         ("different starts", *RESTARTS),
         ["CHOCO"],
@@ -115,8 +133,7 @@ EXCEPTIONS = [
 
 
 def simulate(make, options):
-    optimizer = SCHEDULED if make in PAIRS["tracking"] else DECAYING
-    options = {"mixing": graphs.ring(N), "rounds": ROUNDS, "optimizer": optimizer} | options
+    options = {"mixing": graphs.ring(N), "rounds": ROUNDS, "optimizer": DECAYING} | options
     task = options.pop("task", partial(quadratic, N, 12, sigma=0.1, dtype="float64"))()
     records = list(gossip.simulate(task, make(optimizer=options.pop("optimizer")), **options))
     return records, dict(task.oracle.buffers.held) if hasattr(task, "oracle") else {}
@@ -138,7 +155,7 @@ def test_every_option_of_simulate_is_tested():
 
 @pytest.mark.filterwarnings("ignore:forced although incompatible")
 @pytest.mark.parametrize("pair", PAIRS)
-@pytest.mark.parametrize("option", [pytest.param(x, marks=needs_compiler) if x == "compile" else x for x in OPTIONS])
+@pytest.mark.parametrize("option", [pytest.param(x, marks=needs_compiler) if "compile" in x else x for x in OPTIONS])
 def test_simulation_equals_that_of_the_built_in(option, pair):
     ours, theirs = (partial(simulate, make, OPTIONS[option]) for make in PAIRS[pair])
     listed = [refusal for options, pairs, refusal, _ in EXCEPTIONS if option in options and pair in pairs]
@@ -184,10 +201,11 @@ COMMANDS = {
     "processes with a failure": "task=quadratic launch=workers faults=rejoin faults.round=2 faults.back=4",
 }
 CHOICES = {
-    "D-PSGD": ("DPSGD", "dpsgd", ""),
-    "local SGD": ("LocalSGD", "dpsgd", "local_steps=2"),
-    "tracking": ("Tracking", "gradient_tracking", ""),
-    "CHOCO": ("Choco", "choco", "compressor=sign algorithm.gamma=0.1"),
+    "D-PSGD": ("SteppedDPSGD", "dpsgd", "optimizer=adamw clip=0.5"),
+    "local SGD": ("SteppedLocalSGD", "dpsgd", "local_steps=2 optimizer=muon"),
+    "own step": ("DPSGD", "dpsgd", ""),
+    "tracking": ("SteppedTracking", "gradient_tracking", "optimizer.momentum=0.5"),
+    "CHOCO": ("SteppedChoco", "choco", "compressor=sign algorithm.gamma=0.1"),
 }
 IN_CI = {("schedule and decay", "D-PSGD"), ("blocks", "CHOCO"), ("processes with a failure", "tracking")}
 
@@ -199,8 +217,7 @@ IN_CI = {("schedule and decay", "D-PSGD"), ("blocks", "CHOCO"), ("processes with
         slow_unless((command, pair) in IN_CI, command, pair)
         for command in COMMANDS
         for pair in PAIRS
-        if (command, pair)
-        not in {("processes with a failure", "CHOCO"), ("schedule and decay", "tracking")}  # see EXCEPTIONS
+        if (command, pair) != ("processes with a failure", "CHOCO")  # see EXCEPTIONS
     ],
 )
 def test_command_records_what_it_does_for_the_built_in(command, pair, tmp_path):
@@ -211,12 +228,11 @@ def test_command_records_what_it_does_for_the_built_in(command, pair, tmp_path):
     short_runs.assert_same(short_runs.rows(tmp_path / "ours"), short_runs.rows(tmp_path / "theirs"))
 
 
-def train(transport, make, start, steps=ROUNDS, freezes=False, **options):
+def train(transport, make, start, steps=ROUNDS, freezes=False, inner=SGD, **options):
     """An ordinary loop without a closure, with two parameter groups, a scheduler and clipping."""
     model = copy.deepcopy(start)
-    decay = 0.0 if make in PAIRS["tracking"] else 0.1
-    groups = [{"params": [model[0].weight], "weight_decay": decay}, {"params": [model[0].bias, *model[1].parameters()]}]
-    optimizer = gossip.wrap(SGD(groups), make(), graphs.path(3), model=model, transport=transport, **options)
+    groups = [{"params": [model[0].weight], "weight_decay": 0.1}, {"params": [model[0].bias, *model[1].parameters()]}]
+    optimizer = gossip.wrap(inner(groups), make(), graphs.path(3), model=model, transport=transport, **options)
     scheduler = CosineAnnealingLR(optimizer, 10)
     for step in range(steps):
         model[0].weight.requires_grad_(not (freezes and step >= 2))
@@ -230,10 +246,15 @@ def train(transport, make, start, steps=ROUNDS, freezes=False, **options):
     return nn.utils.parameters_to_vector(model.parameters()).detach(), int(optimizer.net.meter.bits.sum())
 
 
-LOOPS = {"plain": {}, "local steps": {"local_steps": 4}, "frozen later": {"freezes": True}}
+LOOPS = {
+    "plain": {},
+    "local steps": {"local_steps": 4},
+    "frozen later": {"freezes": True},
+    "Adam": {"inner": torch.optim.AdamW, "freezes": True},
+}
 LOOP_EXCEPTIONS = {
     ("local steps", "D-PSGD"): "this form has no local steps",
-    ("frozen later", "tracking"): "the built-in's optimizer skips a frozen parameter, although y is not 0 there",
+    ("Adam", "own step"): "the formulas hold the whole update",
 }
 
 

@@ -49,6 +49,34 @@ class Choco(gossip.Method):
         s.x = s.x + self.gamma * s.lag
 
 
+class SteppedDPSGD(gossip.Method):
+    uses_optimizer = True
+
+    def round(self, s, run):
+        s.x = run.mix(run.step(s.x, run.grad(s.x)))
+
+
+class SteppedLocalSGD(LocalSGD):
+    uses_optimizer = True
+
+    def local_step(self, s, run):
+        s.x = run.step(s.x, run.grad(s.x))
+
+
+class SteppedTracking(Tracking):
+    uses_optimizer = True
+
+    def local_step(self, s, run):
+        g = run.grad(s.x)
+        s.y, s.g = s.y + g - s.g, g
+        s.x = run.step(s.x, s.y)
+
+
+class SteppedChoco(Choco):
+    uses_optimizer = True
+    local_step = SteppedLocalSGD.local_step
+
+
 class PrintedTracking(gossip.Method):
     """Gradient tracking as its paper prints it, with a gradient between two exchanges."""
 
