@@ -314,29 +314,33 @@ def _start(meeting, worker, run):
 
 
 @torch.no_grad()
-def _work(meeting, i, worker, steps):
-    """Take one round, whose `steps` are pairs of a step's number and its learning rate."""
+def _work(meeting, i, worker, steps, rates):
+    """Take one round with the batches of these steps. `rates` has the learning rates of the worker with the most steps."""
     method = meeting.method
-    for number, (step, lr) in enumerate(steps, 1):
+    for step, lr in zip(steps, rates):
         batch = Batch(meeting.task, i, step, lr, worker.s.x)
         run = (Step if method.steps_locally else Round)(meeting, i, worker, batch)
         if not worker.calls:
             _start(meeting, worker, run)
         if method.steps_locally:
             _call(method.local_step, worker, run)
+            run._end()
             worker.calls += 1
-            if number < len(steps):
-                run._end()
             run = Round(meeting, i, worker, batch)
+    batch.lr = rates[-1]
     _call(method.round, worker, run)
     run._end()
     worker.is_first = False
 
 
-def _in_threads(meeting, workers, steps):
+def _in_threads(meeting, workers, counts, rate):
+    k = meeting.k
+    # The rate follows the mean number of steps that the workers have taken.
+    rates = [rate(sum(k * count + min(count, step) for count in counts) // len(counts)) for step in range(max(counts))]
+
     def work(i):
         try:
-            _work(meeting, i, workers[i], steps[i])
+            _work(meeting, i, workers[i], range(k * counts[i], (k + 1) * counts[i]), rates)
         except BaseException:
             meeting.barrier.abort()
             raise
@@ -345,12 +349,6 @@ def _in_threads(meeting, workers, steps):
         futures = [pool.submit(work, i) for i in meeting.present]
     if errors := [error for future in futures if (error := future.exception())]:
         raise min(errors, key=lambda error: isinstance(error, threading.BrokenBarrierError))
-
-
-def _list_steps(counts, k, rate):
-    """Return each worker's steps in round k. The rate follows the mean number of steps that the workers have taken."""
-    taken = [k * sum(counts) + sum(min(count, step) for count in counts) for step in range(max(counts))]
-    return [[(k * count + step, rate(taken[step] // len(counts))) for step in range(count)] for count in counts]
 
 
 def _find_largest_degree(W):
@@ -388,7 +386,7 @@ def interpret(task, method, mixing, rounds, optimizer, rate, *, local_steps=1, s
             stop = min((later for later in starts if later > k), default=rounds)
             K = max(_find_largest_degree(mixing(each)) for each in range(k, stop))
         meeting = Meeting(task, method, seed, k, mixing(k), K)
-        _in_threads(meeting, workers, _list_steps(counts, k, rate))
+        _in_threads(meeting, workers, counts, rate)
         sizes += meeting.sizes
         present = {i: workers[i] for i in meeting.present}
         x = torch.stack([worker.s.x if i in present else worker.s.x * math.nan for i, worker in enumerate(workers)])
