@@ -24,12 +24,15 @@ from .harness import Row, at_most
 SGD = partial(torch.optim.SGD, lr=0.05)
 
 
-def measure(name: str, task: gossip.Task, rounds: int, goal: float, compile: bool = False, turns: int = 9) -> Row:
+def measure(
+    name: str, task: gossip.Task, rounds: int, goal: float, compile: bool = False, turns: int = 9, adam: bool = False
+) -> Row:
+    method, optimizer = (methods.SteppedDPSGD, torch.optim.Adam) if adam else (methods.DPSGD, SGD)
     runs = [
         gossip.simulate(
-            task, each(optimizer=SGD), graphs.ring(task.n), (turns + 1) * rounds, every=rounds, compile=compile
+            task, each(optimizer=optimizer), graphs.ring(task.n), (turns + 1) * rounds, every=rounds, compile=compile
         )
-        for each in (methods.DPSGD, gossip.DPSGD)
+        for each in (method, gossip.DPSGD)
     ]
     ours, theirs = [], []
     with collect_warnings() as warnings:
@@ -54,4 +57,6 @@ def rows() -> Iterator[Row]:
     except FileNotFoundError as error:
         print(error, file=sys.stderr)
         return
-    yield measure("Method: Fashion-MNIST's MLP, 16 workers", fashion.fashion(16, model=models.mlp), 20, 1.3)
+    mlp = fashion.fashion(16, model=models.mlp)
+    yield measure("Method: Fashion-MNIST's MLP, 16 workers", mlp, 20, 1.3)
+    yield measure("Method: Fashion-MNIST's MLP, 16 workers, Adam", mlp, 20, 1.3, adam=True)

@@ -17,7 +17,7 @@ from tests.support.guides import README, page, parse
 NEEDS_NETWORK = re.compile(r"^pip install|^make |^wandb sync| wandb:")
 SECONDS = 1800  # for one command
 PROGRESS = r"(rounds|sweep): +\d+% \d+/\d+ \[.*\]"
-SETUP = [r"(setup|all jobs): (digits|your data), .*", r"in [\w ,.=:]+: [\w ,.=()\[\]]+"]
+SETUP = [r"(setup|all jobs): (digits|your data|problem)[,;] .*", r"in [\w ,.=:]+: [\w ,.=()\[\]]+"]
 TABLE = [r"[\w ,.×-]*[\w-](  +[\w.*-]+( [\w.±*]+)*){3,}", r"[─ ]+", r"figure: \S+", *SETUP]
 # The lines that a command may print, by a part of the command.
 EXPECTED = {
@@ -32,6 +32,7 @@ EXPECTED = {
         r"record: \S+",
     ],
     "train -m": [r"sweep: \d+ jobs, .* at a time", *SETUP, r"sweep: \d+ done; records: \S+"],
+    "task=mine.py": [r"data: problem", r"model: a vector of 5 parameters .*"],
     "-m algorithm=mine.py": [r"note: the jobs run one after the other, because they run your code .*"],
     ",3.2": [r"warning: the averaged model ended at chance.*\(jobs? with( [^;]*optimizer.lr=3.2[^;]*;?)+\)"],
     "compare": [
