@@ -86,8 +86,8 @@ class Round(Step):
         `to` is one truth value: whether this worker sends. The result is that of `run.mix(to * v)`, so a silent worker's term is
         missing, also from its own sum, and the weights no longer add up to 1. That suits differences and masses:
 
-        - event-triggered CHOCO-SGD: `s.sum = s.sum + run.mix(q, to=fires)`, where `q = run.compress(s.x - s.copy)`;
-        - push-sum: `s.u = run.mix(s.u, to=awake) + ~awake * s.u`.
+        - event-triggered CHOCO-SGD: `q = run.compress(s.x - s.copy)`, `s.copy += fires * q`, `s.sum += run.mix(q, to=fires)`;
+        - push-sum: `s.u = s.u - awake * s.u + run.mix(s.u, to=awake)`.
 
         It does not suit models: `s.x = run.mix(s.x, to=awake) - …` shrinks them. Average those with `neighbours`.
         """
