@@ -415,7 +415,7 @@ def test_resumed_run_equals_the_simulation(method, tmp_path):
 COMMANDS = {
     Tracking: "compressor=randk",
     Sleepy: "compressor=topk optimizer=adam interval=0.035",
-    Distilling: "local_steps=3",
+    Distilling: "interval=0.035",
     ZerothOrder: "optimizer=momentum",
 }
 LAUNCHES = {"blocks": "", "workers": "faults=rejoin faults.worker=3 faults.round=1 faults.back=3"}
