@@ -4,6 +4,7 @@ import csv
 import io
 import json
 import re
+import sys
 
 import numpy as np
 import pytest
@@ -79,7 +80,10 @@ def with_relu():
 
 
 @pytest.mark.parametrize("models", [(with_tanh, with_relu), (lambda: with_tanh(), lambda: with_relu())])
-def test_the_code_of_named_models_is_no_further_difference(models):
+def test_the_code_of_named_models_is_no_further_difference(models, monkeypatch):
+    for function in (with_tanh, with_relu):  # in a script, each function has its own version of the code
+        monkeypatch.setattr(function, "__module__", "__main__")
+        monkeypatch.setattr(sys.modules["__main__"], function.__name__, function, raising=False)
     runs = experiments.sweep(train=DATA, test=DATA, over={"model": dict(zip("AB", models))}, n=2, **QUIET)
     notes = experiments.compare(runs, by="algorithm", columns="model", figure=False).notes
     assert not [note for note in notes if "also differ" in note]
