@@ -1,7 +1,6 @@
 """The manual's comparison in Python, its own task, and the recipes that it lists."""
 
 import pytest
-import torch
 
 import gossip
 import graphs
@@ -21,7 +20,7 @@ def shown(tmp_path, monkeypatch):
         path.write_text(path.read_text().replace('"clock": null', '"topology": "ring"'))
         writing.write_status(path.parent, {"status": "done", "done": 20, "planned": 20})
     monkeypatch.chdir(tmp_path)
-    (parts,) = [block for block in blocks(page("how-to/extend.md")) if "class Line" in block]
+    (parts,) = [block for block in blocks(page("how-to/extend.md")) if "def line" in block]
     return ran(*blocks(page("how-to/compare.md")), parts)
 
 
@@ -29,11 +28,9 @@ def test_comparison_and_custom_task_examples_run(shown):
     names, ((table,),) = shown
     assert table.startswith("| algorithm,topology | runs | eval/average/accuracy |")
     assert "| dpsgd ring | 2 |" in table
-    task, graph = names["Line"](6), graphs.ring(6)
-    gradient = lambda x, workers, step: task.gradient(x, workers, step)[0]  # noqa: E731
-    (*_, last) = gossip.simulate(gradient, gossip.DPSGD(), graph, 30, x0=task.initial())
-    assert float(task.evaluate(last.x.mean(0, keepdim=True))["error"]) < 2.5
-    assert torch.isfinite(last.x).all()
+    task = names["line"](6)
+    *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(6), 30)
+    assert task.evaluate(last.model[None])["distance"].item() == pytest.approx(2.5 * 0.9**30, rel=1e-3)
 
 
 @pytest.mark.filterwarnings("ignore:.*Muon gets no parameter")  # a quadratic has no matrices

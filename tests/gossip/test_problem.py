@@ -156,10 +156,14 @@ def test_noise_has_its_deviation_and_depends_on_the_worker_and_the_step():
     noise = torch.cat([problem.gradient(x, torch.arange(2), step)[0] - 1 for step in (0, 1)])
     torch.testing.assert_close(noise.cov(), 0.25 * torch.eye(4), rtol=0, atol=0.01)
     assert (problem.gradient(x, torch.tensor([1, 0]), torch.tensor([0, 1]))[0] - 1).equal(noise[[1, 2]])
-    g, losses, batches = problem._full_gradient(x + 1, torch.arange(2))
-    assert g.eq(1).all()
-    assert losses.tolist() == [20_000] * 2
-    assert batches.tolist() == [1, 1]
+
+
+def test_the_full_gradient_of_a_method_has_no_noise():
+    class Descent(gossip.Method):
+        def round(self, s, run):
+            s.x = run.mix(s.x - run.lr * run.grad(s.x, full=True))
+
+    torch.testing.assert_close(finish(make(noise=1.0), Descent()), finish(make()))
 
 
 @pytest.mark.parametrize("options", [{}, {"accumulate": 2}, {"algorithm": gossip.ADPSGD()}])
