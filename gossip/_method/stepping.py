@@ -14,7 +14,7 @@ def list_options(opt: Any) -> list[Options]:
     return [{name: value for name, value in group.items() if name != "params"} for group in opt.optimizer.param_groups]
 
 
-def keep_changed(opt: Any, earlier: list[Options]) -> list[Options]:
+def keep_changed(opt: Any, earlier: Sequence[Options]) -> list[Options]:
     """Return those of the `earlier` options that the parameter groups no longer have."""
     pairs = zip(earlier, opt.optimizer.param_groups)
     return [{name: value for name, value in old.items() if group[name] is not value} for old, group in pairs]
