@@ -9,7 +9,10 @@ def check_records(folder):
     """Check that all runs under a folder are complete and accurate enough, and return their number."""
     runs = [records.read(path) for path in records.find(folder)]
     for run in runs:
-        reached = {key: run.rows[-1][key] for key in LEAST}
         assert run.complete, run.status
+        if "eval/average/accuracy" not in run.rows[-1]:  # a `gossip.Problem`
+            assert run.rows[-1]["eval/average/gradient_norm"] < 1e-4, run.status.get("overrides")
+            continue
+        reached = {key: run.rows[-1][key] for key in LEAST}
         assert all(reached[key] >= LEAST[key] for key in LEAST), (run.status.get("overrides"), reached)
     return len(runs)
