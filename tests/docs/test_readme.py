@@ -113,9 +113,10 @@ def test_the_sweep_prints_the_table(tmp_path, monkeypatch, capsys):
     assert "warning" not in "".join(capsys.readouterr())
     run(SWEEP[1:], tmp_path, monkeypatch)
     printed = capsys.readouterr().out
-    *table, shared, of_one_row = TABLE.splitlines()
+    *table, shared, of_adpsgd, of_one_row = TABLE.splitlines()
     assert not find_stale_cells("\n".join(table), printed), printed
     assert printed.splitlines()[len(table)].startswith(shared.removesuffix("…"))
+    assert printed.splitlines()[-3].startswith(of_adpsgd.removesuffix("…"))
     assert printed.splitlines()[-2] == of_one_row  # the last line says where the figure is
 
 
