@@ -20,7 +20,7 @@ def shown(tmp_path, monkeypatch):
         path.write_text(path.read_text().replace('"clock": null', '"topology": "ring"'))
         writing.write_status(path.parent, {"status": "done", "done": 20, "planned": 20})
     monkeypatch.chdir(tmp_path)
-    (parts,) = [block for block in blocks(page("how-to/extend.md")) if "def line" in block]
+    (parts,) = [block for block in blocks(page("how-to/extend.md")) if "gossip.Problem(" in block]
     return ran(*blocks(page("how-to/compare.md")), parts)
 
 

@@ -120,11 +120,18 @@ def test_problems_that_differ_in_one_argument_have_different_identities():
         {"x0": [1.0]},
         {"noise": 0.1},
         {"optimum": [0.5]},
+        {"optimum": [0.7]},
         {"gradient": lambda x, i: x},
     ]
     problems = [gossip.Problem(**{"loss": partial(shifted, 1), "n": 2, "x0": [0.0]} | each) for each in changes]
     results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 0})
     assert len({records.read(result.folder).setting for result in results}) == len(changes)
+
+
+def test_rounding_errors_of_the_optimum_do_not_change_the_identity():
+    problems = [gossip.Problem(partial(shifted, 1), 2, [0.0], optimum=[value]) for value in (0.5, 0.500001)]
+    results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 0})
+    assert len({records.read(result.folder).setting for result in results}) == 1
 
 
 def count_runs(results):
@@ -159,6 +166,7 @@ def test_a_sweep_has_a_row_for_each_problem_and_new_noise_for_each_seed(n_jobs):
         (SimpleNamespace(initial=0, gradient=0, evaluate=0), {}, r"lacks n\..*gossip\.Problem"),
         (MINE["Line"], {}, "is the class Line. Pass an instance"),
         (PROBLEM, {"graph": graphs.ring(5)}, "the task has 4 workers. Leave out n, and use a graph of 4"),
+        (PROBLEM, {"evaluate_objective": True}, "always records its objective"),
         (PROBLEM, {"metrics": {"size": torch.norm}}, "A Problem takes its metrics itself"),
     ],
 )
