@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._method.engine import is_method, replace_options
+from gossip._method.engine import is_method, replace_for_trial, replace_options
 from gossip._once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.caching import cache_by_value
@@ -77,7 +77,7 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
         log.warning("The search for γ on %d workers can take minutes. To skip it, give gamma a number.", schedule.n)
 
     def is_stable(gamma: float) -> bool:
-        tried = dataclasses.replace(plain, compressor=trial.compressor, gamma=gamma)
+        tried = replace_for_trial(plain, compressor=trial.compressor, gamma=gamma)
         return _stable(tried, schedule, trial.size, trial.rounds, trial.rounds)
 
     # Find a stable `low` and an unstable `high`, then bisect on a logarithmic scale.
@@ -152,7 +152,7 @@ def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology
         return False
     compressor = plain.compressor
     trial = surrogate_of(compressor, d)
-    tried = dataclasses.replace(plain, compressor=trial.compressor, gamma=step_size(plain.gamma, compressor, d))
+    tried = replace_for_trial(plain, compressor=trial.compressor, gamma=step_size(plain.gamma, compressor, d))
     return not _stable(tried, schedule, trial.size, trial.short, trial.rounds, is_lenient=True)
 
 
@@ -290,7 +290,7 @@ def _check_gamma_aside(algorithm: Any, gamma: float, mixing: Schedule | Tensor |
     """
     try:
         with keep_generators():
-            tried = dataclasses.replace(algorithm, compressor=copy.deepcopy(algorithm.compressor), gamma=gamma)
+            tried = replace_for_trial(algorithm, compressor=copy.deepcopy(algorithm.compressor), gamma=gamma)
             return not gamma_is_unstable(tried, mixing, d)
     except Exception as error:  # The result only serves a warning, so a failure must not end the run.
         log.debug("the probe cannot run %s: %r", type(algorithm).__name__, error)
@@ -315,4 +315,4 @@ def _with_plain_sgd(algorithm: Algorithm) -> Any:
             f"{type(algorithm).__name__} has no consensus step size to probe. The algorithm must be a dataclass with the fields "
             "gamma and compressor, such as gossip.Choco."
         )
-    return dataclasses.replace(algorithm, optimizer=sgd) if "optimizer" in options else algorithm  # type: ignore[type-var]
+    return replace_for_trial(algorithm, optimizer=sgd) if "optimizer" in options else algorithm

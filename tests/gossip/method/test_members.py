@@ -21,7 +21,9 @@ from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.quadratic import quadratic
 from gossip._caveat import Caveat
 from gossip.faults import Cut, Kill
-from tests.support import methods
+from gossip.run.preparation import prepare_run
+from tests.support import methods, values
+from tests.support.accelerator import launch_on_accelerator
 from tests.support.replay import collect_warnings, needs_compiler
 from tests.support.wrapped_threads import wrapped_in_threads
 
@@ -194,6 +196,21 @@ def test_gradients_of_the_examples_give_the_run_of_the_batch(options):
     torch.testing.assert_close(ours.models, theirs.models)
     for key in "gradients", "train/loss":
         assert ours[key] == pytest.approx(theirs[key])
+
+
+@pytest.mark.integration
+def test_trial_of_gamma_gives_the_method_data_without_gradients():
+    class Weighted(methods.Choco):
+        def local_step(self, s, run): ...
+
+        def round(self, s, run):
+            inputs, _ = run.batch
+            s.x = s.x - run.samples * torch.func.grad(lambda x: run.outputs(x, inputs).sum())(s.x)
+            super().round(s, run)
+
+    schedule = graphs.as_schedule(graphs.ring(N))
+    _, method = prepare_run(make_task(), Weighted(), schedule, 10, attack=None, label_smoothing=0)
+    assert gossip.step_size.search.stable(method, schedule, 10, rounds=100)
 
 
 def test_outputs_refuse_a_model_that_reads_a_parameter_past_its_layers():
@@ -451,3 +468,27 @@ def test_error_of_the_task_gets_no_hint():
     with pytest.raises(IndexError) as raised:
         simulate(methods.DPSGD(), task=lambda x, workers, step: B[workers + N], x0=B[0])
     assert "vmap" not in str(raised.value)
+
+
+class Combined(Waking):
+    def round(self, s, run):
+        inputs, _ = run.batch
+        g = run.grad(s.x, full=True) + torch.func.grad(lambda x: run.outputs(x, inputs).square().mean())(s.x)
+        s.x = run.mix(run.step(s.x, g / run.samples, where=run.i > 0))
+
+    def metrics(self, s):
+        return {"norm": s.x.norm()}
+
+
+def _combine_on(rank, size, store, kind):
+    task = make_task(
+        lambda: nn.Sequential(nn.Linear(4, 2, bias=False), nn.BatchNorm1d(2)), dtype="float32", device=kind
+    )
+    last = simulate(Combined(ADAM), task=task)
+    return last.x.cpu(), last.metrics
+
+
+@pytest.mark.integration
+def test_optimizer_data_and_metrics_work_on_an_accelerator(tmp_path):
+    [found] = values(launch_on_accelerator(_combine_on, 1, tmp_path))
+    torch.testing.assert_close(found, _combine_on(0, 1, None, "cpu"), rtol=1e-4, atol=1e-4)
