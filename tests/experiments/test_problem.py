@@ -6,6 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import scipy.sparse
 import torch
 
 import experiments
@@ -31,6 +32,13 @@ def make(n, scale=1.0, common=False):
     return gossip.Problem(loss, n, torch.zeros(3).double(), optimum=b.mean(0), noise=0.1)
 
 problem = make(4)
+
+def drawn(n):
+    b = torch.randn(n, 3)
+    return gossip.Problem(lambda x, i: (x - b[i]).square().sum(), n, torch.zeros(3))
+
+def loss(x, i):
+    return x.sum()
 
 class Line:
     def __init__(self, shift=0.0):
@@ -149,6 +157,24 @@ def test_runs_on_other_global_data_are_told_apart():
     assert "older" not in str(experiments.compare(results))
 
 
+@pytest.mark.parametrize("to_sparse", [scipy.sparse.csr_array, scipy.sparse.coo_matrix, torch.Tensor.to_sparse])
+def test_runs_on_other_sparse_data_are_told_apart(to_sparse):
+    def make(dense):
+        loss = eval("lambda x, i: (A[i] @ x)[0]", {"__name__": "__main__", "A": [to_sparse(dense)] * 2})
+        return gossip.Problem(loss, 2, [1.0, 2.0, 3.0], gradient=lambda x, i: x)
+
+    matrices = torch.eye(3), torch.eye(3).flip(0)
+    runs = [experiments.run(make(each), seed=seed, **QUIET | {"rounds": 1}) for each in matrices for seed in (0, 1)]
+    assert count_runs(runs) == [2, 2]
+    assert "older" not in str(experiments.compare(runs))
+
+
+def test_a_comparison_does_not_call_the_distance_of_the_optimum_its_value():
+    problems = {str(b): gossip.Problem(partial(shifted, 1), 2, [1.0], optimum=[b]) for b in (3, 5)}
+    results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 1})
+    assert "task.initial_distance (2 for" in str(experiments.compare(results))
+
+
 @pytest.mark.parametrize("n_jobs", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_sweep_has_a_row_for_each_problem_and_new_noise_for_each_seed(n_jobs):
     problems = [MINE["make"](4, scale) for scale in (1.0, 2.0)]
@@ -166,6 +192,7 @@ def test_a_sweep_has_a_row_for_each_problem_and_new_noise_for_each_seed(n_jobs):
         (SimpleNamespace(initial=0, gradient=0, evaluate=0), {}, r"lacks n\..*gossip\.Problem"),
         (MINE["Line"], {}, "is the class Line. Pass an instance"),
         (PROBLEM, {"graph": graphs.ring(5)}, "the task has 4 workers. Leave out n, and use a graph of 4"),
+        (None, {"task": PROBLEM}, "A task object is the first argument, model"),
         (PROBLEM, {"evaluate_objective": True}, "always records its objective"),
         (PROBLEM, {"metrics": {"size": torch.norm}}, "A Problem takes its metrics itself"),
     ],
@@ -193,6 +220,7 @@ def test_the_command_takes_a_task_or_what_makes_one(overrides, task, tmp_path):
     ("overrides", "message"),
     [
         ("task=mine.py:B", "lacks n, initial, gradient, evaluate.*task=python task.path"),
+        ("task=mine.py:loss", r"takes \(x, i\).*gossip\.Problem\(loss, n, x0\)"),
         ("task=mine.py:problem n=5", "n=5, but the task has 4 workers. Leave out n"),
         ("task=mine.py:problem +task.noise=1", "is an object, so it has no option noise"),
         ("task=mine.py:Line +task.shfit=1", "shift"),
@@ -201,6 +229,11 @@ def test_the_command_takes_a_task_or_what_makes_one(overrides, task, tmp_path):
 def test_the_command_refuses_a_wrong_task(overrides, message):
     with pytest.raises(Exception, match=message):
         build(make_config(overrides.split()))
+
+
+def test_every_run_gets_the_same_data_from_a_function_that_draws_them():
+    tasks = [build(make_config(["task=mine.py:drawn", f"seed={seed}"])).task for seed in (0, 0, 1)]
+    assert len({task.evaluate(torch.zeros(1, 3))["loss"].item() for task in tasks}) == 1
 
 
 def command(*words):

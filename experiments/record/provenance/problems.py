@@ -21,8 +21,8 @@ def describe_problem(task: object) -> dict[str, Any]:
     if not isinstance(task, Problem):
         return {}
     # A solver's last digits may differ between calls, so the optimum counts only by its rounded distance from the start.
-    optimum = None if task._optimum is None else float(f"{(task._optimum - task._x0).norm():.3g}")
-    arguments = {"x0": task._x0, "optimum": optimum, "noise": task._noise, "vectorize": task._vectorize}
+    distance = None if task._optimum is None else float(f"{(task._optimum - task._x0).norm():.3g}")
+    arguments = {"x0": task._x0, "initial_distance": distance, "noise": task._noise, "vectorize": task._vectorize}
     node = _describe_task_part(list_problem_functions(task) | arguments)
     for name, function in (("loss", task._loss), ("gradient", task._gradient)):
         if isinstance(function, FunctionType):  # its digest leaves out the functions that it has captured
