@@ -185,13 +185,22 @@ def by_layer(params):
             {"optimizer": stating(lambda p: fine_tune(p)), "scheduler": "cosine", "decay_biases": False},
             "SGD(lr=[0.003, 0.25], weight_decay=0.5, groups=2)",
         ),
-        ({"optimizer": stating(lambda p: by_layer(p))}, "SGD(lr=1, …)"),
+        ({"optimizer": stating(lambda p: by_layer(p))}, "SGD(lr=[1, 0.5], groups=2)"),
         ({"optimizer": lambda p: fine_tune(p)}, "SGD(lr=0.003, weight_decay=0.5)"),  # the first group gets all
-        ({"optimizer": lambda p: fine_tune(p, optim.Adafactor)}, "weight_decay=0.5, …)"),
+        ({"optimizer": lambda p: fine_tune(p, optim.Adafactor)}, "Adafactor(lr=[0.003, 0.25], "),
     ],
 )
 def test_one_parameter_group_does_not_stand_for_several(options, text):
     assert text in read_steps(**options)
+
+
+def test_a_rate_that_depends_on_the_parameters_is_true_or_left_out():
+    def by_size(params):
+        return optim.SGD(params, lr=1 / params[0].shape[-1], momentum=0.5)
+
+    assert "SGD(momentum=0.5, …)" in read_steps(optimizer=by_size)
+    by_count = stating(lambda params: optim.SGD(params, lr=1 / len(params)))
+    assert "SGD(lr=0.5)" in read_steps(optimizer=by_count)
 
 
 class Rule(enum.Enum):
@@ -220,6 +229,7 @@ SLOW = "work Slow(factor=10, workers=[0]), work Constant(seconds=0.01)"
         ({"interval": 0.1, "cost": "stragglers"}, SLOW),
         ({"algorithm": "adpsgd", "cost": "wan"}, "links Links(latency=0.01, bandwidth=inf, nic=1.25e+07)"),
         ({"cost": "stragglers"}, "method: DPSGD, ring, metropolis weights, 2 workers\n"),
+        ({"n": 1}, "method: DPSGD, 1 worker\n"),
         ({"algorithm": "sgp", "clock": "asynchronous"}, "asynchronous clock, one random neighbour per exchange"),
         ({"algorithm": "allreduce", "clock": "asynchronous"}, "asynchronous clock, 2 workers"),
         ({"algorithm": Ruled(rule=Rule.B, kind="yogi")}, "Ruled(rule=B, kind=yogi), ring"),
@@ -259,6 +269,14 @@ def test_the_false_defaults_that_0_17_stored_are_not_shown():
     del values["pairwise"], values["graph_has_defaults"]
     assert "OneCycleLR(total_steps=9, cycle_momentum, …)" in format_setup(earlier.config, earlier.header)
     assert len(format_shared_setup({"earlier": [earlier], "later": [later]}, (), "setup")) == 1
+
+
+@pytest.mark.parametrize("is_partial", [True, False])
+def test_a_comparison_shows_the_steps_that_its_run_shows(is_partial):
+    make = partial(lr_scheduler.OneCycleLR, max_lr=0.5, total_steps=9, pct_start=0.5)
+    result = run(scheduler=make if is_partial else lambda optimizer: make(optimizer))
+    steps = result.setup.splitlines()[-1].removeprefix("steps: ")
+    assert str(experiments.compare([result], figure=False)).rpartition("; ")[2] == steps
 
 
 def test_the_runs_of_a_pooled_row_do_not_read_as_one_setup():
