@@ -163,6 +163,11 @@ class Round(Step):
 
         `run.i == run.pick(run.n)` wakes one worker, or none if the chosen one has failed.
         """
+        if isinstance(n, Tensor):
+            raise TypeError(
+                f"{self._name} gives run.pick a tensor, but it needs one number for all workers. For a random slot of each "
+                "worker, use (run.edges + run.rand_like(run.edges)).argmax()."
+            )
         n = whole("The n of run.pick", n, 1)
         return self._on_rows(lambda: int(rng.integers(self._net.keys(shared=True)[:1], 1, n)))
 

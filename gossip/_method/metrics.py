@@ -68,7 +68,12 @@ def call_metrics(method: Any, state: Any, net: Network) -> dict[str, float]:
     """Return the method's `metrics`, if it has any. Every process must call this."""
     usage = get_usage(method)
     is_option = "metrics" in vars(method)
-    if is_option or not callable(getattr(type(method), "metrics", None)) or usage.has_failed_metrics:
+    if is_option or not callable(getattr(type(method), "metrics", None)):
+        return {}
+    # A worker that has returned knows of no earlier error, and must not gather the variables alone.
+    if net.transport is not None and not net.placement.alone:
+        usage.has_failed_metrics = any(net.transport.gather(usage.has_failed_metrics, "gather the method's metrics"))
+    if usage.has_failed_metrics:
         return {}
     s = _AllWorkers(state, net, _has_placeholders(method, state))
     try:

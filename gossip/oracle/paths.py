@@ -52,6 +52,16 @@ def warn_about_loop(path: GradientPath, stacklevel: int) -> None:
     )
 
 
+def explain_attention_mask(error: Exception, inputs: object) -> str:
+    """Return the reason and the remedy if vmap has probably failed on the padding of a model of transformers, or else ""."""
+    if "data-dependent control flow" in str(error) and isinstance(inputs, Mapping) and "attention_mask" in inputs:
+        return (
+            "the model branches on the values of a tensor, probably the attention_mask. A causal model needs no mask if its "
+            "texts are padded on the right, and BERT also accepts a 4-D mask"
+        )
+    return ""
+
+
 def explain_vmap_error(error: Exception, model: nn.Module, batch: Batch) -> GradientPath:
     """Return the loop, with the reason why the pass under vmap has failed on this batch, and a remedy if one is known."""
     if is_out_of_memory(error):
@@ -61,13 +71,8 @@ def explain_vmap_error(error: Exception, model: nn.Module, batch: Batch) -> Grad
     text = " ".join(str(error).split())
     if isinstance(error, UnsupportedRandomness):
         return GradientPath("loop", text)
-    inputs = batch[0]
-    if "data-dependent control flow" in text and isinstance(inputs, Mapping) and "attention_mask" in inputs:
-        return GradientPath(
-            "loop",
-            "the model branches on the values of a tensor, probably the attention_mask. A causal model needs no mask if its "
-            "texts are padded on the right, and BERT also accepts a 4-D mask",
-        )
+    if reason := explain_attention_mask(error, batch[0]):
+        return GradientPath("loop", reason)
     for part, explanation in _EXPLANATIONS.items():
         if part in text:
             return GradientPath("loop", explanation)

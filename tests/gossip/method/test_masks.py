@@ -544,3 +544,8 @@ def test_pick_is_uniform_and_differs_between_calls():
 def test_pick_needs_one_whole_number(n):
     with pytest.raises((TypeError, ValueError), match="run.pick"):
         simulate(formula(lambda s, run: run.pick(n(run))))
+
+
+def test_pick_among_a_workers_own_neighbours_gets_the_form_that_works():
+    with pytest.raises(TypeError, match=r"one number for all workers.*argmax"):
+        simulate(formula(lambda s, run: run.pick(run.edges.sum())))

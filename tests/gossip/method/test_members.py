@@ -226,6 +226,17 @@ def test_outputs_refuse_a_model_that_reads_a_parameter_past_its_layers():
         simulate(PerExample(), task=make_task(Hidden), audit=False)
 
 
+def test_outputs_name_the_remedy_for_a_model_that_branches_on_its_attention_mask():
+    class Padded(nn.Linear):
+        def forward(self, input_ids, attention_mask):
+            return super().forward(input_ids if attention_mask.all() else input_ids * attention_mask)
+
+    data = {"input_ids": X, "attention_mask": X > -1}, Y
+    task = Supervised(lambda: Padded(4, 2), data, data, iid, N, batch=4, dtype="float64")
+    with pytest.raises(gossip.Incompatible, match="4-D mask"):
+        simulate(make(lambda self, s, run: run.outputs(s.x, run.batch[0]))(), task=task, audit=False)
+
+
 class ZerothOrder(gossip.Method):
     def round(self, s, run):
         u = run.randn_like(s.x)
@@ -356,6 +367,26 @@ def test_metrics_that_fail_get_one_warning_and_no_further_call(result):
         last = simulate(Former())
     assert (len(calls), len(said), last.metrics) == (1, 1, {})
     assert "Former.metrics(s) is no longer called" in said[0]
+
+
+def test_all_processes_stop_calling_metrics_that_have_failed_in_one():
+    """A worker that returns has not seen the error, and would gather the variables alone."""
+
+    def work(transport):
+        calls = []
+
+        def metrics(self, s):
+            calls.append(s.x)
+            return {"ratio": 1 / transport.rank}
+
+        method = make(lambda self, s, run: None, metrics=metrics)()
+        run = gossip.wrap(
+            torch.optim.SGD([nn.Parameter(B[0].clone())]), method, graphs.path(2), transport=transport
+        ).run
+        values = [gossip.state.metrics.gather_metrics(run.algorithm, run.state, run.net) for _ in range(2)]
+        return len(calls), values[1]
+
+    assert wrapped_in_threads(2, work) == [(1, {}), (1, {})]
 
 
 def test_lost_process_is_no_failure_of_the_metrics(monkeypatch):
