@@ -187,6 +187,12 @@ def test_a_label_keeps_the_name_of_an_axis(tmp_path):
     assert experiments.compare(tmp_path, x="exchanges", figure=False).grid.axis.key == "exchanges"
 
 
+def test_a_helper_key_keeps_the_name_of_an_axis(here):  # noqa: F811
+    words = "-m task=quadratic n=4 rounds=2 track=off +gradients=1,2 local_steps=${gradients} hydra.sweep.dir=sweep"
+    here(*words.split())
+    assert experiments.compare("sweep", x="gradients", figure=False).grid.axis.key == "gradients"
+
+
 def test_a_metric_keeps_the_name_of_an_axis(tmp_path):
     problem = gossip.Problem(lambda x, i: x.square().sum(), 4, torch.ones(2), metrics={"gradients": lambda x: 7.0})
     experiments.run(problem, rounds=2, folder=tmp_path, progress=False)
