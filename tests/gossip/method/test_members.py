@@ -153,6 +153,11 @@ def test_full_gradient_is_that_of_a_run_without_batches(name, accumulate):
     assert math.isfinite(found.loss)
 
 
+@pytest.mark.integration
+def test_full_gradient_of_a_problem_counts_once_under_accumulation():
+    assert experiments.run(PROBLEM, algorithm=FullDescent(), rounds=3, accumulate=2, **QUIET)["gradients"] == 3
+
+
 @needs_compiler
 def test_compiled_run_does_not_take_the_batch_for_all_data():
     task = TASKS["a quadratic"]
