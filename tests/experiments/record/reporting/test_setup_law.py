@@ -194,11 +194,11 @@ def test_one_parameter_group_does_not_stand_for_several(options, text):
     assert text in read_steps(**options)
 
 
-def test_a_rate_that_depends_on_the_parameters_is_true_or_left_out():
+def test_a_rate_that_depends_on_the_parameters_is_true():
     def by_size(params):
-        return optim.SGD(params, lr=1 / params[0].shape[-1], momentum=0.5)
+        return optim.SGD(params, lr=0.9 / params[0].shape[-1], momentum=0.5)
 
-    assert "SGD(momentum=0.5, …)" in read_steps(optimizer=by_size)
+    assert "SGD(lr=0.05, momentum=0.5)" in read_steps(optimizer=by_size)
     by_count = stating(lambda params: optim.SGD(params, lr=1 / len(params)))
     assert "SGD(lr=0.5)" in read_steps(optimizer=by_count)
 
