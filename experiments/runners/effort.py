@@ -29,7 +29,8 @@ class Effort:
 
     def gather(self, net: gossip.Network) -> dict[str, float]:
         """Return both axes, or neither if they are unknown. Every process must call this, after `add`."""
-        self._totals = net.gather(self._totals.expand(len(net.workers), 2)).mean(0)
+        if not net.placement.alone:
+            self._totals = net.gather(self._totals.expand(len(net.workers), 2)).mean(0)
         totals = zip(("exchanges", "gradients"), self._totals.tolist())
         # A rounding error must not put an evaluation beyond a budget such as at=gradients:1000.
         return {axis: float(f"{total:.12g}") for axis, total in totals if not math.isnan(total)}
