@@ -17,7 +17,7 @@ from tests.support.guides import README, page, parse
 NEEDS_NETWORK = re.compile(r"^pip install|^make |^wandb sync| wandb:")
 SECONDS = 1800  # for one command
 PROGRESS = r"(rounds|sweep): +\d+% \d+/\d+ \[.*\]"
-SETUP = [r"(setup|all jobs): (digits|your data|problem)[,;] .*", r"in [\w ,.=:]+: [\w ,.=()\[\]]+"]
+SETUP = [r"(setup|all jobs): (digits|your data|problem)[,;] .*", r"in [\w ,.=:]+: [\w ,.=()\[\]…]+"]
 TABLE = [r"[\w ,.×-]*[\w-](  +[\w.*-]+( [\w.±*]+)*){3,}", r"[─ ]+", r"figure: \S+", *SETUP]
 # The lines that a command may print, by a part of the command.
 EXPECTED = {

@@ -68,7 +68,7 @@ def instances(tmp_path_factory):
             continue
     net = gossip.Network(graphs.as_schedule(graphs.ring(4)))
     watch = gossip.Watch(gossip.Timeline(gossip.Cost(), 4), net)
-    made += [net.meter, net.placement, watch, gossip.Links(), gossip.Faults(), gossip.Moniqua()]
+    made += [net.meter, net.placement, watch, gossip.Links(), gossip.Faults(), gossip.Moniqua(), gossip.Method()]
     made.append(gossip.consensus_rate(gossip.DPSGD(), graphs.ring(4)))
     transport = gossip.connect(0, 1, (tmp_path_factory.mktemp("members") / "store").as_uri())
     try:

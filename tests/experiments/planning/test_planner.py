@@ -351,7 +351,7 @@ def test_check_explains_a_run_slower_than_predicted(waits, said, monkeypatch, tm
         (["check", "nowhere"], "Cannot read a plan"),
         (["links=wan", "target"], "target has no value"),
         (["links=wan", "target=0.9", "steps=1,0"], "steps must be an integer >= 1, got '0'"),
-        (["links=wan", "target=0.9", "cost.work.seconds=1", "algorithm=chocco"], "Did you mean choco?"),
+        (["links=wan", "target=0.9", "cost.work.seconds=1", "optimizer=adamww"], "Did you mean adamw"),
         (["links=wan", "target=0.9", "cost.work.seconds=1", "n=1"], "n=1 has no links"),
         (
             ["links=wan", "target=100", "metric=eval/average/distance", "cost.work.seconds=1", *QUADRATIC],

@@ -52,8 +52,13 @@ def test_values_equal_those_of_the_averaged_model_in_plain_torch():
     assert result["eval/average/train_loss"] == pytest.approx(cross_entropy(result.model(X[:60]), Y[:60]).item(), 1e-5)
     assert result["eval/average/gradient_norm"] == pytest.approx(gradient_norm(result.model, None).item(), 1e-5)
     assert result["eval/best/gradient_norm"] < result["eval/worst/gradient_norm"]
+    assert not records.read(result.folder).notes
+
+
+def test_metric_of_an_unknown_direction_gets_a_note():
+    result = experiments.run(make_model, *DATA, evaluate_with=lambda model, task: {"sharpness": 1.0}, **QUIET)
     (note,) = records.read(result.folder).notes
-    assert note.text.startswith("lower values of gradient_norm are assumed to be better")
+    assert note.text.startswith("lower values of sharpness are assumed to be better")
 
 
 @pytest.mark.parametrize(
