@@ -202,7 +202,7 @@ COMMANDS = {
 }
 CHOICES = {
     "D-PSGD": ("SteppedDPSGD", "dpsgd", "optimizer=adamw clip=0.5"),
-    "local SGD": ("SteppedLocalSGD", "dpsgd", "local_steps=2 optimizer=muon"),
+    "local SGD": ("SteppedLocalSGD", "dpsgd", "local_steps=2 optimizer=adam"),
     "own step": ("DPSGD", "dpsgd", ""),
     "tracking": ("SteppedTracking", "gradient_tracking", "optimizer.momentum=0.5"),
     "CHOCO": ("SteppedChoco", "choco", "compressor=sign algorithm.gamma=0.1"),
