@@ -1,6 +1,5 @@
 """What the proximal methods share: the penalty, its proximal operator, and the optimizers with which that is right."""
 
-import inspect
 import math
 from dataclasses import dataclass
 from typing import Any
@@ -10,8 +9,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.algorithms._rescaling import LEAST_RATE
-from gossip.state._by_parameter import RowsByParameter
-from gossip.state._decay_parts import _list_parts
+from gossip.state._plain_sgd import _describe_other_step
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible
 from graphs.numbers import within
@@ -98,19 +96,3 @@ def _list_frozen_pieces(state: Any) -> list[Tensor]:
     if all(p.requires_grad for p in params):
         return []
     return [piece for p, piece in zip(params, state.opt.layout.pieces(state.x[0])) if not p.requires_grad]
-
-
-def _describe_other_step(optimizer: torch.optim.Optimizer) -> str:
-    """Say how the optimizer's step differs from −η g with one η, or return ""."""
-    parts = _list_parts(optimizer) if isinstance(optimizer, RowsByParameter) else [optimizer]
-    for part in parts:
-        if inspect.unwrap(type(part).step) is not inspect.unwrap(torch.optim.SGD.step):
-            return type(part).__name__
-    groups = [group for part in parts for group in part.param_groups]
-    for group in groups:
-        if group["momentum"]:
-            return f"momentum={group['momentum']} (OneCycleLR and CyclicLR set one unless cycle_momentum=False)"
-    for group in groups[1:]:
-        if group["params"] and not math.isclose(group["lr"], groups[0]["lr"]):
-            return f"the learning rates {groups[0]['lr']:g} and {group['lr']:g}"
-    return ""
