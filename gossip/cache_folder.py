@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("gossip.cache_folder")  # users configure it by this name
 
 
 def cache_folder() -> Path:
