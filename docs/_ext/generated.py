@@ -25,7 +25,7 @@ def page_of(file: Path) -> str:
     """The name of the page that stands for a source file."""
     if file == ROOT / "experiments" / "conf" / "train.yaml":
         return "options"
-    if file.parent == ROOT / "gossip" / "algorithms":
+    if file.is_relative_to(ROOT / "gossip" / "algorithms"):
         return f"algorithms/{file.stem}"
     return f"source/{file.relative_to(ROOT).as_posix().replace('.', '-')}"
 

@@ -132,7 +132,7 @@ def requirements(algorithm: Algorithm) -> str:
 
 def source(cls: type[Algorithm]) -> str:
     """The link to its file, which the site turns into a link to its page."""
-    return f"../../gossip/algorithms/{Path(inspect.getfile(cls)).name}"
+    return f"../../{cls.__module__.replace('.', '/')}.py"
 
 
 def find_choice(cls: type[Algorithm]) -> str:

@@ -727,6 +727,12 @@ def test_options_accept_numpy_scalars(cls):
         assert torch.equal(plain.dense(), numpy.dense())
 
 
+def test_laws_see_every_exported_algorithm():
+    names = [cls.__name__ for cls in (*ALGORITHMS, gossip.ADPSGD)]
+    assert len(names) == len(gossip.algorithms.__all__)
+    assert set(names) == set(gossip.algorithms.__all__)
+
+
 def test_law_10_every_algorithm_and_compressor_is_exported():
     for cls in (*ALGORITHMS, *COMPRESSORS):
         assert getattr(gossip, cls.__name__) is cls

@@ -22,8 +22,9 @@ from tests.support.placed import SCHEDULES, D, N, Problem, needed, sgd, start
 
 
 def discovered(package, keep) -> list[type]:
-    """Return the classes that the modules of a package define."""
-    modules = [importlib.import_module(f"{package.__name__}.{m.name}") for m in pkgutil.iter_modules(package.__path__)]
+    """Return the classes that the modules of a package and of its folders define, by the names of their files."""
+    names = [module.name for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")]
+    modules = [importlib.import_module(name) for name in sorted(names, key=lambda name: name.rpartition(".")[2])]
     classes = [c for m in modules for _, c in inspect.getmembers(m, inspect.isclass) if c.__module__ == m.__name__]
     return [c for c in classes if keep(c)]
 
