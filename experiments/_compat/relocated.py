@@ -1,5 +1,8 @@
 """The modules that have moved as a whole. The old name gives the same module object, without a warning."""
 
+import ast
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 RELOCATED = {
@@ -203,12 +206,22 @@ RELOCATED = {
 _STORED_NAMES = {current: former for former, current in RELOCATED.items()}
 
 
+@cache
+def read_table(package: str, name: str) -> dict[str, Any]:
+    """Read a table of another package's `deprecated.py` from its source file, to avoid importing torch."""
+    body = ast.parse((Path(__file__).parents[2] / package / "_compat" / "deprecated.py").read_bytes()).body
+    (table,) = (node.value for node in body if isinstance(node, ast.AnnAssign) and ast.unparse(node.target) == name)
+    return ast.literal_eval(table or "{}")
+
+
 def get_stored_name(module: str) -> str:
     """Return the name that configs and records use for a module. It is part of a run's identity, so a move does not change it.
 
     >>> get_stored_name("experiments.data.models.llama")
     'experiments.data.llama'
     """
+    if module.startswith("gossip."):
+        return next((former for former, now in read_table("gossip", "RELOCATED").items() if now == module), module)
     return _STORED_NAMES.get(module, module)
 
 

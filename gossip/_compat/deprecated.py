@@ -153,8 +153,8 @@ MOVED: dict[str, list[str]] = {
 }
 # The moved modules that a release has documented. They give no warning.
 QUIET = ["gossip.network.transport"]
-# The modules that have moved as a whole. The old name gives the same module object, without a warning.
-RELOCATED = {
+# The modules that have moved as a whole. The old name gives the same module object, without a warning, and stays in records.
+RELOCATED: dict[str, str] = {
     "gossip.deprecated": "gossip._compat.deprecated",
     "gossip.deprecated_subclasses": "gossip._compat.deprecated_subclasses",
     "gossip.former_signatures": "gossip._compat.former_signatures",
