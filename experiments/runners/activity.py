@@ -14,7 +14,7 @@ import gossip
 from experiments.data.protocols import Task, layout_of
 from experiments.run_config import RunConfig
 from gossip._once import in_trial
-from gossip.algorithms.random_walk import Walk
+from gossip.algorithms.walks_and_relays.random_walk import Walk
 from gossip.clocks.idle import has_idle_workers
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions

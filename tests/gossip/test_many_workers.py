@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 
 import gossip
 import graphs
-from gossip.algorithms import fedavg
+from gossip.algorithms.federated import fedavg
 from gossip.cost import _ring, exchange, links
 from gossip.cost.cards import Cards
 from graphs.mixing import random_schedules, schedules

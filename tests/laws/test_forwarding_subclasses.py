@@ -9,7 +9,7 @@ import torch
 
 import gossip
 import graphs
-from gossip.algorithms.random_walk import Walk
+from gossip.algorithms.walks_and_relays.random_walk import Walk
 from tests.support import wrapped_variants
 from tests.support.placed import D, N
 from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early, schedule_for

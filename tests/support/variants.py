@@ -15,7 +15,7 @@ import gossip.algorithms
 import gossip.compress
 import graphs
 from gossip import Algorithm, Incompatible, Network, rng
-from gossip.algorithms._proximal import Proximal
+from gossip.algorithms.proximal._proximal import Proximal
 from tests.support import slow_unless
 from tests.support.pairwise import cover
 from tests.support.placed import SCHEDULES, D, N, Problem, needed, sgd, start

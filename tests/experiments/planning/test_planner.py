@@ -196,7 +196,8 @@ def test_every_baseline_is_in_the_table_with_the_fastest_average(planned):
 
 @pytest.mark.parametrize("method", ["DiLoCo, 8 bits", "DiLoCo, 4 bits"])
 def test_compressed_diloco_is_tried_with_both_hops_overlapped(method, monkeypatch):
-    monkeypatch.setattr("gossip.algorithms.diloco.SMALLEST_PIECE", 1)  # which only a run without overlap uses
+    # Only a run without overlap uses this size.
+    monkeypatch.setattr("gossip.algorithms.local_updates.diloco.SMALLEST_PIECE", 1)
     monkeypatch.setattr(Search, "least", {4: 10.0})
     search = Search(gossip.Cost(gossip.work.Constant(1.0), gossip.Links(latency=1.5)), None)
     search.factor[4] = 1.0

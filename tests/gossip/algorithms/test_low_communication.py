@@ -9,7 +9,7 @@ import torch
 import gossip
 import graphs
 from gossip import DPSGD, DeMo, DiLoCo, Network, NoLoCo, SparseLoCo, lockstep
-from gossip.algorithms.demo import cosines
+from gossip.algorithms.compressed.demo import cosines
 from gossip.clocks.rounds import Rounds
 from gossip.state.by_shape import ByShape
 from tests.support import in_threads

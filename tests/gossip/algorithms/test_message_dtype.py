@@ -8,7 +8,7 @@ import torch
 
 import gossip
 import graphs
-from gossip.algorithms import diloco
+from gossip.algorithms.local_updates import diloco
 from tests.support import in_threads, launch, values
 from tests.support.checkpoints import INPUTS, start, train
 

@@ -16,7 +16,7 @@ import graphs
 from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records
 from gossip import native
-from gossip.algorithms import kgt
+from gossip.algorithms.local_updates import kgt
 from tests.support.command import here  # noqa: F401
 from tests.support.placed import D, N, Problem, sgd
 from tests.support.trajectories import same, trajectory

@@ -12,7 +12,7 @@ import gossip
 import graphs
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
-from gossip.algorithms.fedavg import _sample_workers
+from gossip.algorithms.federated.fedavg import _sample_workers
 from gossip.testing.threads import in_threads
 from tests.support.wrapped_threads import wrapped_in_threads
 

@@ -13,7 +13,7 @@ import torch
 import gossip
 import graphs
 from gossip import native, rng
-from gossip.algorithms.sparseloco import mean_over_senders
+from gossip.algorithms.local_updates.sparseloco import mean_over_senders
 from gossip.compress import rounding
 from gossip.compress.all_reduce import CompressedAverage, QuantizedAverage
 from gossip.compress.coding import index, quantize, sparse_kernel

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.algorithm import Algorithm, Gradient
-from gossip.algorithms.random_walk import Walk, has_model, moves, next_worker, step
+from gossip.algorithms.walks_and_relays.random_walk import Walk, has_model, moves, next_worker, step
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs.numbers import whole, within

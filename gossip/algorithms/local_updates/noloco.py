@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
-from gossip.algorithms.diloco import State, check_compressor
+from gossip.algorithms.local_updates.diloco import State, check_compressor
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import lossless, memory_of
 from gossip.compress.difference import compress_difference

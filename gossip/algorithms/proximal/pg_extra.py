@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Gradient, conditional_flag
-from gossip.algorithms._proximal import Proximal
+from gossip.algorithms.proximal._proximal import Proximal
 from gossip.network.network import Network
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
-from gossip.algorithms.sparseloco import mean_over_senders
+from gossip.algorithms.local_updates.sparseloco import mean_over_senders
 from gossip.compress import Compressor, TopK
 from gossip.compress.compressor import compress, memory_of
 from gossip.compress.cosine_blocks import CosineBlocks, cosines

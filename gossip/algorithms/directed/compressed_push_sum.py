@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
-from gossip.algorithms.sgp import _describe_decay_of_numerators
+from gossip.algorithms.directed.sgp import _describe_decay_of_numerators
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import compress, memory_of
 from gossip.network.network import Network

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
-from gossip.algorithms.relay_sgd import refuse_unless_tree
+from gossip.algorithms.walks_and_relays.relay_sgd import refuse_unless_tree
 from gossip.network.network import Network
 from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd

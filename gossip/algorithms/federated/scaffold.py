@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Gradient
-from gossip.algorithms.fedavg import FedAvg
+from gossip.algorithms.federated.fedavg import FedAvg
 from gossip.network.network import Network
 
 

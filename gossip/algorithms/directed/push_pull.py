@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, conditional_flag
-from gossip.algorithms.gradient_tracking import State
+from gossip.algorithms.bias_correction.gradient_tracking import State
 from gossip.devices import upload
 from gossip.network.network import Network
 from gossip.network.routing import RoutingPlan
