@@ -74,7 +74,8 @@ class Aliases:
         if name not in self.moved:
             return None
         loader: Any = _FormerLoader(self)
-        return ModuleSpec(name, loader, origin=name, is_package=any(m.startswith(f"{name}.") for m in self.moved))
+        is_package = any(former.startswith(f"{name}.") for former in (*self.moved, *self.relocated))
+        return ModuleSpec(name, loader, origin=name, is_package=is_package)
 
     def extend(self, module: ModuleType) -> None:
         """Add a `__getattr__` to the module that resolves its deprecated names, and falls back on the existing one."""
