@@ -30,7 +30,7 @@ from graphs._compat.own_folders import OwnFolders
 
 # A module that was moved, merged or split: the modules that now define its names.
 MOVED: dict[str, list[str]] = {
-    "gossip._method_run": ["gossip._method_round"],
+    "gossip._method": ["gossip.method"],
     "gossip.asynchronous": ["gossip.clocks.asynchronous.options"],
     "gossip.asynchronous_run": ["gossip.clocks.asynchronous.run"],
     "gossip.buckets": ["gossip.wrapping._model.buckets"],
@@ -62,6 +62,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.lockstep_wrap": ["gossip.wrapping.rounds"],
     "gossip.meeting": ["gossip.network.subset"],
     "gossip.meter": ["gossip.network.meter"],
+    "gossip.method._run": ["gossip.method._round"],
     "gossip.network.collectives": ["gossip.network.network"],
     "gossip.network.crossing": ["gossip.network.exchange"],
     "gossip.network.late": ["gossip.network.exchange"],
@@ -151,10 +152,15 @@ MOVED: dict[str, list[str]] = {
     "gossip.wrapping.weights": ["gossip.wrapping._model.weights"],
     "gossip.wrapping.writes": ["gossip.wrapping._model.writes"],
 }
-# The moved modules that a release has documented. They give no warning.
-QUIET = ["gossip.network.transport"]
+# The moved modules that a release has documented, or through which a path of `RELOCATED` leads. They give no warning.
+QUIET = ["gossip._method", "gossip.method._run", "gossip.network.transport"]
 # The modules that have moved as a whole. The old name gives the same module object, without a warning, and stays in records.
 RELOCATED: dict[str, str] = {
+    "gossip._method.definition": "gossip.method._definition",
+    "gossip._method.engine": "gossip._method_hooks",
+    "gossip._method.rows": "gossip.method._rows",
+    "gossip._method.sgd": "gossip.method._sgd",
+    "gossip._method_run": "gossip.method._run",
     "gossip.algorithms._proximal": "gossip.algorithms.proximal._proximal",
     "gossip.algorithms.adagossip": "gossip.algorithms.compressed.adagossip",
     "gossip.algorithms.api_bcd": "gossip.algorithms.walks_and_relays.api_bcd",

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._method.engine import is_method, on_network
+from gossip._method_hooks import is_method, on_network
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import graphs
-from gossip._method.engine import on_network
+from gossip._method_hooks import on_network
 from gossip.algorithm import Algorithm
 from gossip.cost.measured import settle
 from gossip.devices import CPU, fork_rng

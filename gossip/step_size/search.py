@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._method.engine import is_method, replace_for_trial, replace_options
+from gossip._method_hooks import is_method, replace_for_trial, replace_options
 from gossip._once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.caching import cache_by_value

@@ -12,7 +12,7 @@ from torch import Tensor
 
 import graphs
 from gossip import rng
-from gossip._method.engine import replace_options
+from gossip._method_hooks import replace_options
 from gossip.algorithm import Algorithm, Gradient, check
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from gossip._method.engine import replace_options
+from gossip._method_hooks import replace_options
 from gossip.compress.compressor import counting
 from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout

@@ -1,6 +1,6 @@
 """Checks that reject algorithms and compressors that cannot run under the asynchronous clock."""
 
-from gossip._method.engine import refuse_method
+from gossip._method_hooks import refuse_method
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.groups import Graph
 from gossip.clocks.gradient import needs_lockstep

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._method.engine import refuse_method
+from gossip._method_hooks import refuse_method
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import FiniteNetwork, is_finite
 from gossip.clocks.gradient import needs_lockstep

@@ -11,19 +11,19 @@ import torch
 from torch import Tensor
 
 from gossip._caveat import Caveat
-from gossip._method.definition import define
-from gossip._method.engine import GradientOnNetwork, MethodBase, get_usage, steps_optimizer
-from gossip._method.generators import WATCHED_ROUNDS, DrawWatch, find_generators
-from gossip._method.metrics import call_metrics, call_state_metrics
-from gossip._method.rows import RestartedVariables, Variables, Workers, make_tensor
-from gossip._method.sgd import refuse_other_steps
-from gossip._method.stepping import keep_changed, list_options
-from gossip._method_round import Round, _DryRound
-from gossip._method_run import Step, _Batch
+from gossip._method_hooks import GradientOnNetwork, MethodBase, get_usage, steps_optimizer
 from gossip._recording import is_recording
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.compressor import memory_of, refuse_classes
 from gossip.devices import CPU
+from gossip.method._definition import define
+from gossip.method._generators import WATCHED_ROUNDS, DrawWatch, find_generators
+from gossip.method._metrics import call_metrics, call_state_metrics
+from gossip.method._round import Round, _DryRound
+from gossip.method._rows import RestartedVariables, Variables, Workers, make_tensor
+from gossip.method._run import Step, _Batch
+from gossip.method._sgd import refuse_other_steps
+from gossip.method._stepping import keep_changed, list_options
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite, refuse_in
 from gossip.state.layout import Layout

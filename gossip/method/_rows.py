@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._method.generators import ADVICE, DrawWatch
+from gossip.method._generators import ADVICE, DrawWatch
 
 _HINTS = {  # by the words of torch's error
     "data-dependent control flow": (

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._method.engine import get_usage, steps_optimizer
-from gossip._method.rows import Workers
-from gossip._method.sgd import add_decay
-from gossip._method.stepping import separate_rows, step_unscheduled
+from gossip._method_hooks import get_usage, steps_optimizer
 from gossip._once import warn_once
 from gossip.devices import CPU, upload
+from gossip.method._rows import Workers
+from gossip.method._sgd import add_decay
+from gossip.method._stepping import separate_rows, step_unscheduled
 from gossip.network.network import Network
 from graphs import Incompatible
 from graphs._compat.subclasses import shadowable

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip._method.engine import get_usage
+from gossip._method_hooks import get_usage
 from gossip._once import warn_once
 from gossip.network.network import Network
 from gossip.state.metrics import check_names

@@ -7,11 +7,11 @@ from torch import Tensor
 
 from gossip import rng
 from gossip._caveat import Caveat
-from gossip._method.rows import is_number
-from gossip._method_run import Step, _Batch
 from gossip.algorithm import Algorithm
 from gossip.compress.compressor import compress, lossless
 from gossip.devices import upload
+from gossip.method._rows import is_number
+from gossip.method._run import Step, _Batch
 from gossip.network._masked import Masked
 from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
