@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._recording import is_recording
+from gossip._utils.recording import is_recording
 from graphs.numbers import whole
 
 _Formula = Callable[[Tensor, Any], Any]  # of a vector x (d,) and a worker i

@@ -13,7 +13,7 @@ from hydra.utils import instantiate
 import gossip
 from experiments.data.protocols import Task, layout_of
 from experiments.run_config import RunConfig
-from gossip._once import in_trial
+from gossip._utils.once import in_trial
 from gossip.algorithms.walks_and_relays.random_walk import Walk
 from gossip.clocks.idle import has_idle_workers
 from gossip.run.lockstep import LockstepRun

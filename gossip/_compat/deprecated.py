@@ -156,11 +156,15 @@ MOVED: dict[str, list[str]] = {
 QUIET = ["gossip._method", "gossip.method._run", "gossip.network.transport"]
 # The modules that have moved as a whole. The old name gives the same module object, without a warning, and stays in records.
 RELOCATED: dict[str, str] = {
+    "gossip._caveat": "gossip._utils.caveat",
+    "gossip._dispatch": "gossip._utils.dispatch",
     "gossip._method.definition": "gossip.method._definition",
     "gossip._method.engine": "gossip._method_hooks",
     "gossip._method.rows": "gossip.method._rows",
     "gossip._method.sgd": "gossip.method._sgd",
     "gossip._method_run": "gossip.method._run",
+    "gossip._once": "gossip._utils.once",
+    "gossip._recording": "gossip._utils.recording",
     "gossip.algorithms._proximal": "gossip.algorithms.proximal._proximal",
     "gossip.algorithms.adagossip": "gossip.algorithms.compressed.adagossip",
     "gossip.algorithms.api_bcd": "gossip.algorithms.walks_and_relays.api_bcd",
@@ -218,9 +222,12 @@ RELOCATED: dict[str, str] = {
     "gossip.algorithms.spice": "gossip.algorithms.compressed.spice",
     "gossip.algorithms.state_gossip": "gossip.algorithms.momentum_and_adaptive.state_gossip",
     "gossip.algorithms.walkman": "gossip.algorithms.walks_and_relays.walkman",
+    "gossip.cache_folder": "gossip._utils.cache_folder",
+    "gossip.caching": "gossip._utils.caching",
     "gossip.deprecated": "gossip._compat.deprecated",
     "gossip.deprecated_subclasses": "gossip._compat.deprecated_subclasses",
     "gossip.former_signatures": "gossip._compat.former_signatures",
+    "gossip.native": "gossip._utils.native",
 }
 # A function, class or constant: its present name.
 RENAMED: dict[str, str] = {

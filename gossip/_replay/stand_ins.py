@@ -10,10 +10,10 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from gossip import rng
-from gossip._recording import TAPE
 from gossip._replay.limits import Declined
 from gossip._replay.tape import Table, Tape
 from gossip._replay.varying import ROUND, Varying
+from gossip._utils.recording import TAPE
 from gossip.network.meter import Meter
 from gossip.network.network import Network
 from gossip.network.routing import Edges

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.average import _read_contributors, mean

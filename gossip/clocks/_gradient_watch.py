@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.accumulation import Accumulated, _Around
 from gossip.algorithm import State
 from gossip.clocks.rounds import CHANGED_MODELS, checked_gradient

@@ -10,9 +10,9 @@ from typing import Any, ClassVar, NamedTuple, dataclass_transform
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
 from gossip._method_hooks import GradientOnNetwork, MethodBase, get_usage, steps_optimizer
-from gossip._recording import is_recording
+from gossip._utils.caveat import Caveat
+from gossip._utils.recording import is_recording
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.compressor import memory_of, refuse_classes
 from gossip.devices import CPU

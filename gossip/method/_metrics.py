@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip._method_hooks import get_usage
-from gossip._once import warn_once
+from gossip._utils.once import warn_once
 from gossip.network.network import Network
 from gossip.state.metrics import check_names
 

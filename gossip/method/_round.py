@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.algorithm import Algorithm
 from gossip.compress.compressor import compress, lossless
 from gossip.devices import upload

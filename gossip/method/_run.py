@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip._method_hooks import get_usage, steps_optimizer
-from gossip._once import warn_once
+from gossip._utils.once import warn_once
 from gossip.devices import CPU, upload
 from gossip.method._rows import Workers
 from gossip.method._sgd import add_decay

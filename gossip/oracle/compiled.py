@@ -15,9 +15,9 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from gossip.cache_folder import cache_folder, keep
+from gossip._utils.cache_folder import cache_folder, keep
+from gossip._utils.native import compiler
 from gossip.devices import copy_all
-from gossip.native import compiler
 from gossip.oracle.attention import restrict_attention
 from gossip.state.layout import Layout
 

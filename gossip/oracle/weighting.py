@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.oracle.calls import Batch, cloned, mapped, take, tensors
 from gossip.oracle.joining import Scored, find_sample_axes, join
 from gossip.oracle.looped import Looped

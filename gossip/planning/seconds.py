@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from gossip._utils.caching import cache_by_value
 from gossip.algorithm import Algorithm
-from gossip.caching import cache_by_value
 from gossip.cost.compute import Constant
 from gossip.cost.model import Cost, hides_all_steps
 from gossip.cost.timeline import Sent, Timeline, seconds_per_round

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from gossip.caching import cache_by_value
+from gossip._utils.caching import cache_by_value
 from gossip.compress import Compressor
 from gossip.simulation import consensus
 from graphs import Schedule, Topology

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._once import in_trial
+from gossip._utils.once import in_trial
 from gossip.faults import Drop
 from gossip.network.payload import NotFinite
 from gossip.rates._stand_in import FULL_LENGTH_ROUNDS, MAX_WORK, count_steps, estimate_work, is_lengthened, shorten

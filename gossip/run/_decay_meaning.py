@@ -5,7 +5,7 @@ from typing import Any, Protocol, runtime_checkable
 
 import torch
 
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.algorithm import Algorithm
 from gossip.clocks._simulated_live.clock import SimulatedLive
 from gossip.clocks.asynchronous.options import Asynchronous, choose_exchange_kind

@@ -6,7 +6,7 @@ from typing import Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.algorithm import Algorithm
 from gossip.byzantine.attacks import Attack
 from graphs import Schedule

@@ -6,7 +6,7 @@ from typing import Protocol, runtime_checkable
 
 from torch.optim import Optimizer
 
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.accumulation import Accumulated
 from graphs._origin import is_defined_in
 

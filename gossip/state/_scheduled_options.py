@@ -7,8 +7,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.state.optimizer import OptimizerFactory, adapt_options, advance_scheduler, split_made
 from gossip.state.python_state import is_from_library
 

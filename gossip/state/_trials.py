@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gossip._once import in_trial
+from gossip._utils.once import in_trial
 from gossip.state.decay import WithoutDecay
 from gossip.state.layout import Layout
 from gossip.state.optimizer import (

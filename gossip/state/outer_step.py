@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from gossip.native import OptionalLibrary, Rows, is_addressable
+from gossip._utils.native import OptionalLibrary, Rows, is_addressable
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer, is_plain_sgd
 
 LIBRARY = OptionalLibrary(

@@ -1,7 +1,7 @@
 // Several weighted sums of float32 rows in one pass over their memory. sums.py has the same in torch.
 
-#include "../include/multiply_add.h"
-#include "../include/rows.h"
+#include "../_utils/include/multiply_add.h"
+#include "../_utils/include/rows.h"
 
 struct Sum {
     Rows out, a, b;

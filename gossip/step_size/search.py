@@ -13,9 +13,9 @@ from torch import Tensor
 
 from gossip import rng
 from gossip._method_hooks import is_method, replace_for_trial, replace_options
-from gossip._once import in_trial
+from gossip._utils.caching import cache_by_value
+from gossip._utils.once import in_trial
 from gossip.algorithm import Algorithm
-from gossip.caching import cache_by_value
 from gossip.compress.compressor import unbiased
 from gossip.compress.surrogate import surrogate_of
 from gossip.network.network import Network

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 import graphs
 from gossip import checkpoint
 from gossip._method_hooks import is_method, on_network
-from gossip._once import in_trial
+from gossip._utils.once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.gradient import BatchGradient

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from gossip._once import is_first_mention
+from gossip._utils.once import is_first_mention
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import is_finite
 from gossip.clocks.live._meeting import FINISH, Arrival, Verdict, attend, close_edges

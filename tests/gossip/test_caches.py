@@ -8,7 +8,7 @@ import torch
 
 import gossip
 import graphs
-from gossip.caching import cache_by_value
+from gossip._utils.caching import cache_by_value
 from gossip.planning.slowdown import lag
 
 

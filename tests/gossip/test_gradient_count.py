@@ -11,7 +11,7 @@ from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records
 from experiments.record.recorder import Recorder
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.faults import Faults, Kill
 from tests.support import launch, values
 

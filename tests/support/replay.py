@@ -12,7 +12,7 @@ from torch.nn import functional
 import gossip
 import graphs
 from experiments.data.tasks.quadratic import quadratic
-from gossip import native
+from gossip._utils import native
 from gossip.clocks.asynchronous.run import AsynchronousRun
 
 N, D = 5, 12

@@ -28,7 +28,7 @@ from experiments.data.models.transformer import GPT
 from experiments.data.protocols import model_of
 from experiments.data.text.chat_template import find_end_tokens
 from experiments.data.tokenising import load_tokenizer
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.checkpoint.lazy import load_tensors
 
 # The only targets that a checkpoint's config may call, so that an untrusted file cannot run other code.

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.overrides import TorchFunctionMode
 
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.oracle.calls import tensors
 from gossip.oracle.criteria import DISTANCES
 

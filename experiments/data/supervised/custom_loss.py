@@ -13,7 +13,7 @@ from experiments.data.models import seeded
 from experiments.data.models.factories import attribute, source
 from experiments.data.supervised.losses import Loss
 from experiments.data.supervised.probing import check_no_broadcasting, probe
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.oracle.criteria import DISTANCES
 from gossip.oracle.dense import squared_error
 

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.oracle.criteria import CATEGORICAL, DISTANCES, THRESHOLDS, Call
 
 _UNRELATED = 2

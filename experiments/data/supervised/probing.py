@@ -12,7 +12,7 @@ from torch import Tensor
 
 from experiments.data.models import seeded
 from gossip import devices
-from gossip._dispatch import intercept_operators
+from gossip._utils.dispatch import intercept_operators
 from gossip.oracle.calls import mapped
 
 _MIXED_DEVICES = re.compile(r"(same|two|mixed|different) devices?|allocated on MPS device|Input type \(torch\.")

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from experiments.data.models import seeded
 from experiments.data.models.factories import attribute, source
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.devices import upload
 
 log = logging.getLogger(__name__)

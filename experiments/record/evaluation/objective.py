@@ -11,8 +11,8 @@ from experiments.data.full_gradient import with_full_gradients
 from experiments.data.models import seeded
 from experiments.data.protocols import Task
 from experiments.record.evaluation.keys import _OBJECTIVE_METRICS
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.algorithm import Algorithm, get_sample_counts
 from gossip.devices import as_double
 from gossip.oracle.buffers import buffers_of

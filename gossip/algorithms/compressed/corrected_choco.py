@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.algorithm import Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
 from gossip.network.network import Network

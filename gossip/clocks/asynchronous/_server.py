@@ -5,8 +5,8 @@ from functools import partial
 
 from torch import Tensor
 
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.state._decay_parts import list_decays, with_divided_decay
 from gossip.state.optimizer import OptimizerFactory, _get_factory_name
 from gossip.state.row_optimizers import RowOptimizers

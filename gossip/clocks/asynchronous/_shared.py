@@ -5,8 +5,8 @@ import logging
 import torch
 from torch import Tensor
 
-from gossip._caveat import Caveat
-from gossip._once import warn_once
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import warn_once
 from gossip.algorithm import State
 from gossip.state import tree
 

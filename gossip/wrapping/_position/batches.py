@@ -10,7 +10,7 @@ from typing import Any, TypedDict, TypeVar
 from torch.utils.data import Dataset
 from torch.utils.weak import WeakIdKeyDictionary
 
-from gossip._once import is_first_mention
+from gossip._utils.once import is_first_mention
 from gossip.wrapping._position.epoch_watch import EpochWatch
 from gossip.wrapping._position.passes import END, Passes, is_stateful, list_parts, read_epoch, read_length
 from gossip.wrapping._position.passes import MAX_PARTS as MAX_PARTS

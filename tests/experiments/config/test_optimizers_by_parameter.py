@@ -9,7 +9,7 @@ import experiments
 from experiments.config.options import make_config
 from experiments.record import records
 from experiments.train import run
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.state._trials import Finding
 
 pytestmark = pytest.mark.integration

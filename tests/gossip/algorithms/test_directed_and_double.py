@@ -9,7 +9,7 @@ import gossip
 import graphs
 from experiments.config.options import make_config
 from experiments.runners.trainer import build, train
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.faults import Cut, Drop, Faults, Kill
 from gossip.testing import check_algorithm
 from tests.support.placed import Problem, sgd

@@ -12,7 +12,8 @@ import torch
 
 import gossip
 import graphs
-from gossip import native, rng
+from gossip import rng
+from gossip._utils import native
 from gossip.algorithms.local_updates.sparseloco import mean_over_senders
 from gossip.compress import rounding
 from gossip.compress.all_reduce import CompressedAverage, QuantizedAverage

@@ -12,7 +12,7 @@ from torch import nn
 import gossip
 import graphs
 from gossip import attacks
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.faults import Drop, Kill
 from gossip.network.message import HEADER
 from gossip.network.payload import NotFinite

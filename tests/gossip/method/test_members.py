@@ -19,7 +19,7 @@ from experiments.data.partition import dirichlet, iid
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.quadratic import quadratic
-from gossip._caveat import Caveat
+from gossip._utils.caveat import Caveat
 from gossip.faults import Cut, Kill
 from gossip.run.preparation import prepare_run
 from tests.support import methods, values

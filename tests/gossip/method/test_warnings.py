@@ -9,8 +9,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
 import graphs
-from gossip._caveat import Caveat
-from gossip._once import forget_warnings
+from gossip._utils.caveat import Caveat
+from gossip._utils.once import forget_warnings
 from gossip.faults import Drop, Kill
 from tests.support import methods
 from tests.support.replay import needs_compiler

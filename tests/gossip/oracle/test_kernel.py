@@ -10,7 +10,8 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from gossip import Layout, Oracle, native
+from gossip import Layout, Oracle
+from gossip._utils import native
 from gossip.oracle import dense, kernel
 from gossip.oracle.compiled import compiler
 from gossip.oracle.dense import squared_error

@@ -13,8 +13,9 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 
 import gossip
 import graphs
-from gossip import checkpoint, native
+from gossip import checkpoint
 from gossip._replay import choice, loop
+from gossip._utils import native
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
 from tests.support import slow_unless

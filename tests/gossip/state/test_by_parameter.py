@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR, St
 
 import gossip
 import graphs
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.state._by_parameter import list_by_parameter, step_by_parameter
 from gossip.state._options import as_factory
 from gossip.state.decay import WithoutDecay

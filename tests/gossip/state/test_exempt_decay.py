@@ -13,7 +13,7 @@ import gossip
 import graphs
 from experiments.record import records
 from experiments.record.provenance.optimizer_revision import read_optimizer_revisions
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.state._by_parameter import step_by_parameter
 from gossip.state.decay import WithoutDecay
 

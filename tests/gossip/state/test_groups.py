@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import experiments
 import gossip
-from gossip._once import forget_warnings
+from gossip._utils.once import forget_warnings
 from gossip.state.by_shape import ByShape
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))

@@ -29,9 +29,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossip._once import is_first_mention
-from gossip._recording import is_recording
-from gossip.cache_folder import cache_folder, keep
+from gossip._utils.cache_folder import cache_folder, keep
+from gossip._utils.once import is_first_mention
+from gossip._utils.recording import is_recording
 
 log = logging.getLogger("gossip.native")  # users configure it by this name
 

@@ -1,4 +1,4 @@
-// Rows of float32, as `gossip.native.Rows` passes them, and a parallel loop over their parts.
+// Rows of float32, as `gossip._utils.native.Rows` passes them, and a parallel loop over their parts.
 #pragma once
 
 #include <cstdint>
