@@ -132,7 +132,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.wrapping.changes": ["gossip.wrapping._model.changes", "gossip.wrapping._model.guards"],
     "gossip.wrapping.extra_modules": ["gossip.wrapping._model.extra_modules"],
     "gossip.wrapping.fitting": ["gossip.wrapping._model.fitting"],
-    "gossip.wrapping.frozen_parameters": ["gossip.wrapping._model.frozen_parameters"],
+    "gossip.wrapping.frozen_parameters": ["gossip.wrapping._model.model_rounds"],
     "gossip.wrapping.gradient": ["gossip.wrapping._model.gradient"],
     "gossip.wrapping.guards": ["gossip.wrapping._model.guards"],
     "gossip.wrapping.lateness": ["gossip.wrapping._position.lateness"],
@@ -228,6 +228,7 @@ RELOCATED: dict[str, str] = {
     "gossip.deprecated_subclasses": "gossip._compat.deprecated_subclasses",
     "gossip.former_signatures": "gossip._compat.former_signatures",
     "gossip.native": "gossip._utils.native",
+    "gossip.wrapping._model.frozen_parameters": "gossip.wrapping._model.model_rounds",
 }
 # A function, class or constant: its present name.
 RENAMED: dict[str, str] = {

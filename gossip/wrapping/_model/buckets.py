@@ -17,8 +17,8 @@ from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
 from gossip.state.optimizer import RowOptimizer
-from gossip.wrapping._model.frozen_parameters import ModelRounds
 from gossip.wrapping._model.gradient import LoopGradient
+from gossip.wrapping._model.model_rounds import ModelRounds
 from gossip.wrapping._model.model_row import ModelRow, RowSlice
 from gossip.wrapping._model.parameters import is_sharded, is_torch_optimizer, numeric_options
 from gossip.wrapping._model.writes import apply_write, distance, sketch
