@@ -164,10 +164,8 @@ def _list_folder(root: str, patterns: Sequence[str] = _ALL) -> list[tuple[str, s
 
 def _digest(files: Sequence[tuple[str, str]], whole: bool = False) -> str | None:
     """Hash the names and contents of files, or return None if there are none. Large files are hashed again only if changed."""
-    from gossip._utils.cache_folder import (  # here, as it imports torch, which `compare` does not need
-        cache_folder,
-        keep,
-    )
+    # Here, as it imports torch, which `compare` does not need.
+    from gossip._utils.cache_folder import cache_folder, keep
 
     if not files:
         return None
