@@ -21,6 +21,7 @@ from tests.tables import table
 N, D = 8, 1000
 # Those with synchronous rounds. The page of AD-PSGD is how-to/asynchronous.md.
 ALGORITHMS = [getattr(gossip, name) for name in sorted(gossip.algorithms.__all__, key=str.lower) if name != "ADPSGD"]
+MAIN = gossip.DPSGD, gossip.ADPSGD, gossip.Choco, gossip.AllReduce
 
 
 def made(cls: type[Algorithm]) -> Algorithm:
@@ -148,17 +149,27 @@ def cite(paper: str) -> str:
     return f"[{found[1] or 'arXiv'}](https://arxiv.org/abs/{found[2]})" if found else paper
 
 
+def describe(cls: type[Algorithm]) -> tuple[str, ...]:
+    """Its row in the tables of algorithms."""
+    name, does, paper = words_of(cls)
+    if cls is gossip.ADPSGD:  # its page is a guide, and its config names a function that also sets the clock
+        link, choice = "../how-to/asynchronous.md", "adpsgd"
+    else:
+        link, choice = source(cls), find_choice(cls)
+    return f"[{name}]({link})", f"`{cls.__name__}`", f"`{choice}`", does, cite(paper)
+
+
 def algorithms() -> str:
-    """What every algorithm does."""
-    does = "asynchronous D-PSGD, in which a worker averages with one random neighbour at a time"
-    paper = cite("Lian et al. 2018, arXiv 1710.06952")
-    rows = [("[AD-PSGD](../how-to/asynchronous.md)", "`ADPSGD`", "`adpsgd`", does, paper)]
-    for cls in ALGORITHMS:
-        name, does, paper = words_of(cls)
-        rows.append((f"[{name}]({source(cls)})", f"`{cls.__name__}`", f"`{find_choice(cls)}`", does, cite(paper)))
-    return table(
-        "algorithm | class | `algorithm=` | what it does | paper", sorted(rows, key=lambda row: row[0].lower())
-    )
+    """What every algorithm does: the main ones, and then each family with the sentence of its folder."""
+    head = "algorithm | class | `algorithm=` | what it does | paper"
+    parts = [table(head, map(describe, MAIN))]
+    families: dict[str, list[type[Algorithm]]] = {}
+    for cls in sorted(set(ALGORITHMS) - set(MAIN), key=lambda cls: words_of(cls)[0].lower()):
+        families.setdefault(cls.__module__.rpartition(".")[0], []).append(cls)
+    for package, members in sorted(families.items()):
+        title = package.rpartition(".")[2].replace("_", " ").capitalize()
+        parts += [f"### {title}", inspect.getdoc(sys.modules[package]), table(head, map(describe, members))]
+    return "\n\n".join(parts)
 
 
 def features() -> str:

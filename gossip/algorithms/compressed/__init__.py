@@ -1,0 +1,1 @@
+"""These methods help if bandwidth limits the training, as they compress their messages."""

@@ -1,0 +1,1 @@
+"""These methods help if links work in only one direction, or the weights are not doubly stochastic."""
