@@ -20,6 +20,7 @@ from experiments.config.options import make_config
 from experiments.record.provenance.python_objects import describe_object
 from experiments.train import CONF
 from graphs._compat.aliases import Aliases
+from tests.releases.snapshot import SNAPSHOTS
 
 MODULE = """
 RATE = 1
@@ -88,6 +89,42 @@ def test_relocated_code_keeps_its_name_in_records(name):
     assert describe_object(pkgutil.resolve_name(stored))["kind"] == present(stored) == stored
 
 
+@pytest.mark.parametrize(
+    "stored",
+    [
+        "gossip.FedAvg",
+        "gossip.Method",
+        "gossip.Round",
+        "gossip.algorithms.sgp.State",
+        "gossip.algorithms.random_walk.Walk",
+        "gossip.algorithms.sparseloco.mean_over_senders",
+        "gossip.cache_folder.keep",
+    ],
+)
+def test_relocated_code_of_gossip_keeps_its_name_in_records(stored):
+    assert describe_object(pkgutil.resolve_name(stored))["kind"] == present(stored) == stored
+
+
+def test_each_module_of_gossip_from_before_the_families_imports_without_a_warning():
+    """The private ones too, which pickles name. The integrations need optional libraries."""
+    (release,) = (path for path in SNAPSHOTS if path.name == "0.17.0")
+    names = re.findall(r"^gossip\.(?!integrations)\S+", (release / "modules.txt").read_text(), re.MULTILINE)
+    assert {"gossip._method", "gossip._once", "gossip.algorithms.fedavg"} <= set(names)
+    for name in names:
+        importlib.import_module(name)
+
+
+def test_pickles_find_the_classes_of_method_under_their_private_paths():
+    for module, name in [("_method_run", "Step"), ("_method_run", "Round"), ("method", "Method")]:
+        assert pickle.loads(f"cgossip.{module}\n{name}\n.".encode()) is getattr(gossip, name)
+    assert pickle.loads(b"cgossip._method.engine\nMethodBase\n.") in gossip.Method.__mro__
+
+
+@pytest.mark.parametrize("name", ["gossip.native", "gossip.cache_folder"])
+def test_relocated_module_of_gossip_keeps_its_logger(name):
+    assert importlib.import_module(name).log.name == name
+
+
 def test_configs_name_relocated_modules_as_records_do():
     text = "".join(path.read_text(encoding="utf-8") for path in CONF.rglob("*.yaml"))
     modules = set(re.findall(r"_target_: ([\w.]+)\.\w+", text))
@@ -115,3 +152,20 @@ def test_target_with_a_former_path_names_its_file_in_a_comment():
 )
 def test_target_with_the_new_path_gives_the_same_config(choice, target):
     assert make_config([*choice.split(), target]) == make_config(choice.split())
+
+
+def test_old_and_new_path_of_an_algorithm_give_the_config_of_the_old_one():
+    old, new = (f"gossip.algorithms.{module}.SGP" for module in ("sgp", "directed.sgp"))
+    for target in (old, new):
+        assert make_config(["algorithm=sgp", f"algorithm._target_={target}"])["algorithm"]["_target_"] == old
+
+
+def test_algorithm_in_a_family_needs_no_export(tmp_path, monkeypatch):
+    (tmp_path / "tried.py").write_text("from gossip import DPSGD\n\nclass Tried(DPSGD):\n    pass\n")
+    family = gossip.algorithms.federated
+    monkeypatch.setattr(family, "__path__", [*family.__path__, str(tmp_path)])
+    try:
+        assert gossip.Tried.__module__ == "gossip.algorithms.federated.tried"
+    finally:
+        sys.modules.pop("gossip.algorithms.federated.tried", None)
+        vars(family).pop("tried", None)
