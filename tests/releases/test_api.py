@@ -91,7 +91,7 @@ def test_deprecated_names_resolve_to_current_ones(package):
 
 @pytest.mark.parametrize("package", [graphs, gossip, experiments], ids=lambda package: package.__name__)
 def test_moved_documented_modules_import_without_warning(package, monkeypatch):
-    for former in package.deprecated.QUIET:
+    for former in set(package.deprecated.QUIET) - {"gossip.method._run"}:  # it still exists, see test_relocated.py
         monkeypatch.delitem(sys.modules, former, raising=False)
         module, home = pkgutil.resolve_name(f"{former}:"), pkgutil.resolve_name(package.deprecated.MOVED[former][0])
         assert module.__all__
