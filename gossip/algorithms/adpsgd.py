@@ -1,4 +1,12 @@
-"""AD-PSGD: asynchronous D-PSGD, in which a worker averages with one random neighbour (Lian et al. 2018, arXiv 1710.06952)."""
+"""AD-PSGD: asynchronous D-PSGD, in which a worker averages with one random neighbour (Lian et al. 2018, arXiv 1710.06952).
+
+This file has no update of its own. The gradient step is `DPSGD.compute` in dpsgd.py, and the average is D-PSGD's x ← W x on a
+network of only the two workers, with all weights 1/2. A clock calls both:
+
+- In a simulation, `AsynchronousRun._run_events` in clocks/asynchronous/run.py. For the default options on a CPU, `_run_pairs`
+  below it writes out both lines of the formula, with the same result.
+- In real processes, `Live.step` and `Live._complete_exchange` in clocks/live/clock.py.
+"""
 
 from dataclasses import dataclass
 
