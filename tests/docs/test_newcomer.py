@@ -1,8 +1,10 @@
 """What the manual shows a newcomer: the way of one step through the files, and an algorithm of one's own."""
 
+import inspect
 import re
 import sys
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,6 +20,7 @@ from tests.support.guides import blocks, page, ran
 PACKAGE = Path(gossip.__file__).parent
 *_, ALGORITHM, SCRIPT = blocks(page("tutorials/own-algorithm.md"))
 WALK = page("development/architecture.md").partition("## One step of D-PSGD")[2].partition("\n## ")[0]
+STACK, ARITHMETIC = re.findall(r"(?:^\|.*\n)+", WALK, re.MULTILINE)
 SIZE, ROUNDS, BETA = 3, 100, 0.3
 
 
@@ -29,30 +32,47 @@ def shown(*more: str) -> dict:
 # -- the walk ------------------------------------------------------------------------------------------------------------
 
 
+def locate(frame) -> tuple[str, str] | None:
+    """The file and the function of a frame, if it is one of gossip."""
+    file = Path(frame.f_code.co_filename)
+    return (file.relative_to(PACKAGE).as_posix(), frame.f_code.co_qualname) if file.is_relative_to(PACKAGE) else None
+
+
 class Trace:
-    """Inside, the functions of gossip that are run, by file, in the order of their first calls."""
+    """Inside, the functions of gossip in the order of their first calls, and their stack at each send and recv of torch."""
 
     def __init__(self) -> None:
         self.calls: dict[tuple[str, str], None] = {}
+        self.stacks: dict[str, list[list[tuple[str, str]]]] = {"send": [], "recv": []}
 
     def __call__(self, frame, event, arg) -> None:
-        code = frame.f_code
-        if Path(code.co_filename).is_relative_to(PACKAGE):
-            name = Path(code.co_filename).relative_to(PACKAGE).as_posix()
-            self.calls[name, code.co_qualname] = None
+        if event == "call" and (place := locate(frame)):
+            self.calls[place] = None
+        elif event == "c_call" and arg.__name__ in self.stacks and str(arg.__module__).startswith("torch."):
+            places = [locate(each) for each, _ in traceback.walk_stack(frame)]
+            self.stacks[arg.__name__].append([place for place in reversed(places) if place])
 
     def __enter__(self) -> "Trace":
-        sys.settrace(self)
+        sys.setprofile(self)
         return self
 
     def __exit__(self, *_) -> None:
-        sys.settrace(None)
+        sys.setprofile(None)
+
+
+def read_stack() -> list[tuple[str, str]]:
+    """File and function of each entry of the first table. A name without a class has that of the first in its row."""
+    stack = []
+    for file, cls, names in re.findall(r"/gossip/(\S+)\) `(\w+)\.(.*) \|$", STACK, re.MULTILINE):
+        stack += [(file, f"{cls}.{name}") for name in re.findall(r"\w+", names)]
+    return stack
 
 
 def column(which: int) -> list[tuple[str, str]]:
-    """File and function of each row of the table."""
-    rows = [line.split("|") for line in WALK.splitlines() if line.startswith("| ") and "](" in line]
-    return [(found[1], found[2]) for row in rows if (found := re.search(r"/gossip/(.*?)\) `(.*?)`", row[which]))]
+    """File and function of each row of the second table. The page links a function's file at its first mention."""
+    files = {name: file for file, name in re.findall(r"/gossip/(\S+)\) `(.*?)`", WALK)}
+    rows = [line.split("|") for line in ARITHMETIC.splitlines() if line.startswith("| ")]
+    return [(files[name], name) for row in rows[1:] for name in re.findall("`(.*?)`", row[which])]
 
 
 def check_walk(walk: list[tuple[str, str]], calls: list[tuple[str, str]]) -> None:
@@ -82,13 +102,19 @@ def _traced_step(rank, size, store):
         with Trace() as trace:
             optimizer.step()
     gossip.disconnect()
-    return list(trace.calls)
+    return list(trace.calls), trace.stacks
 
 
-def test_documented_call_sequence_matches_wrap(tmp_path):
-    walk = column(3)
-    for calls in values(launch(_traced_step, SIZE, tmp_path)):
-        check_walk(walk, calls)
+def test_documented_stack_and_call_sequence_match_wrap(tmp_path):
+    for calls, stacks in values(launch(_traced_step, SIZE, tmp_path)):
+        check_walk(column(3), calls)
+        assert stacks["send"] == stacks["recv"] == [read_stack()] * 2  # one for each neighbour
+
+
+@pytest.mark.parametrize(("function", "method"), [("isend", "send"), ("irecv", "recv")])
+def test_isend_and_irecv_call_the_methods_that_the_page_names(function, method):
+    assert f"torch.distributed.{function}" in WALK
+    assert f"return group.{method}([tensor], " in inspect.getsource(getattr(torch.distributed, function))
 
 
 # -- an algorithm of one's own ---------------------------------------------------------------------------------------------
