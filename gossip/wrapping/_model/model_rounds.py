@@ -1,4 +1,4 @@
-"""Keeps parameters unchanged that are frozen, or that no worker has used, whatever the algorithm does with its row.
+"""Runs the rounds of `wrap`, and keeps parameters unchanged that are frozen or unused, whatever the algorithm does with its row.
 
 The optimizer skips a parameter without a gradient, but an algorithm sees only a flat vector. Three things would still move such
 a parameter:
