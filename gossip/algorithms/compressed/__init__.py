@@ -1,1 +1,1 @@
-"""These methods help if bandwidth limits the training, as they compress their messages."""
+"""These methods help if bandwidth is scarce, as do CHOCO-SGD, compressed push-sum and SparseLoCo."""

@@ -1,1 +1,1 @@
-"""These methods help if links work in only one direction, or the weights are not doubly stochastic."""
+"""These methods help if links work in only one direction, or the weights are only column stochastic."""

@@ -1,8 +1,8 @@
 """Sends byte buffers to other processes and receives theirs, using `torch.distributed`.
 
 `Transport._post_gloo` calls `send` and `recv` of a process group. These do not block, and they are the very calls that
-`torch.distributed.isend` and `irecv` make once they have checked their arguments. Buffers on an accelerator go through
-`batch_isend_irecv` instead, in `nccl.py`.
+`torch.distributed.isend` and `irecv` make once they have checked their arguments. With NCCL, buffers on an accelerator go
+through `batch_isend_irecv` instead, in `nccl.py`.
 
 Before every collective, except the sums of a round, each rank announces in a message of fixed size which collective
 follows, and with how many bytes. Without that, gloo would abort a process whose collective differs from that of the others. The
