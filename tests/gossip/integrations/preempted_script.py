@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 import gossip
 import graphs
 from gossip.membership import sigterm
+from tests.support import until
 
 SIZE = 4
 SLOW_RANK = 2
@@ -164,6 +165,8 @@ def main(framework, method, folder, steps):
     sigterm.CHECK_EVERY = 0.15  # so that a short run has room for many signals
     os.chdir(folder)
     Path(f"pid-{get_rank()}").write_text(str(os.getpid()))
+    # A connection makes torchrun's store take the lock of libc's resolver. A rank that is forked meanwhile would never get it.
+    until(lambda: all(Path(f"pid-{rank}").exists() for rank in range(SIZE)))
     model = Model()
     ending = "returned"
     try:

@@ -55,6 +55,7 @@ def start_job(case, folder, steps, ending="returned"):
     (folder / "scontrol").chmod(0o755)
     for rank in RANKS:
         (folder / f"ending-{rank}").write_text("failed")
+        (folder / f"pid-{rank}").unlink(missing_ok=True)
     job = multiprocessing.get_context("fork").Process(target=run_torchrun, args=(case, folder, steps))
     job.start()
     try:
