@@ -1,6 +1,8 @@
 """A notebook's loops over Python objects give one labelled row for each setting, with all of its seeds."""
 
 import itertools
+import pickle
+from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
 
@@ -205,6 +207,52 @@ def test_methods_with_different_losses_get_no_verdict_on_the_loss(tmp_path, note
     assert ("significantly better" in notes) == is_judged
     assert ("also differ in smoothing (0 for DPSGD; 0.3 for AllReduce)" in notes) != is_judged
     assert "significantly better" in compare(tmp_path, y="accuracy")[1]
+
+
+class Clipped(gossip.Method):
+    compressor: gossip.Compressor = gossip.TopK(0.5)
+    clip: object = partial(torch.clamp, max=1)
+
+    def round(self, s, run):
+        s.x = run.mix(run.compress(s.x - run.lr * self.clip(run.grad(s.x))))
+
+
+@dataclass(frozen=True)
+class Renamed(gossip.DPSGD):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("make", "options"),
+    [
+        (Clipped, {"compressor": gossip.TopK(0.25)}),
+        (Clipped, {"clip": partial(torch.clamp, max=2)}),
+        (Renamed, {"optimizer": partial(SGD, lr=0.5)}),
+    ],
+)
+def test_seeds_share_a_row_although_some_got_a_copy_of_the_algorithm_as_with_n_jobs(tmp_path, make, options):
+    for gain, algorithm in [(0.2, make()), (0.5, make(**options))]:
+        for seed in range(4):
+            record(tmp_path, seed, gain, algorithm=algorithm if seed < 2 else pickle.loads(pickle.dumps(algorithm)))
+    assert list(compare(tmp_path)[0].values()) == [4, 4]
+
+
+def soften(g):
+    return g * smoothing
+
+
+class Softened(gossip.Method):
+    clip: object = soften
+
+    def round(self, s, run):
+        s.x = soften(self.clip(s.x))
+
+
+def test_a_replaced_default_counts_if_the_method_calls_it_too(tmp_path, notebook):
+    for value, seed in loop([0.2, 0.5], "seeds outside"):
+        notebook.update(smoothing=value)
+        record(tmp_path, seed, value, algorithm=Softened(clip=torch.tanh))
+    assert compare(tmp_path)[0] == {"Softened smoothing=0.2": 3, "Softened smoothing=0.5": 3}
 
 
 @pytest.mark.integration
