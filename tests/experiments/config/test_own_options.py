@@ -7,7 +7,6 @@ import torch
 
 import experiments
 from experiments import plan
-from experiments.config import own_files
 from experiments.config.options import make_config
 from experiments.runners.building import build
 
@@ -64,10 +63,15 @@ def test_functions_of_other_groups_get_members():
     assert setup.algorithm.optimizer([torch.zeros(1)]).defaults["lr"] == 0.5
 
 
-def test_text_that_names_no_member_is_refused():
-    node = make_config([*SMALL, "+algorithm.rule=SING"])["algorithm"]
-    with pytest.raises(ValueError, match="rule=SING is no Rule. Choose from PLAIN, SIGN"):
-        own_files.make(node["_file_"], node["_digest_"], rule=node["rule"])
+@pytest.mark.parametrize("value", ["SING", 0.25])
+def test_value_that_names_no_member_arrives_with_a_warning_as_the_code_may_know_it(value, caplog):
+    assert build(make_config([*SMALL, f"+algorithm.rule={value}"])).algorithm.rule == value
+    assert f"rule={value} is no Rule, so your code gets it as it is. The members are PLAIN, SIGN." in caplog.text
+
+
+def test_option_that_declares_text_keeps_the_name_of_a_member(caplog):
+    assert build(make_config([*SMALL, "+algorithm.or_text=sign"])).algorithm.or_text == "sign"
+    assert "Rule" not in caplog.text
 
 
 @pytest.mark.integration
