@@ -151,3 +151,17 @@ def test_a_run_matches_the_names_of_a_list_and_of_a_function_in_a_file(tmp_path)
     expected = train(graph=EXPECTED)
     torch.testing.assert_close(train(graph=[FIRST, SECOND]), expected)
     torch.testing.assert_close(train(schedule=f"{tmp_path}/snapshots.py:rounds"), expected)
+
+
+@pytest.mark.parametrize("form", ["graph", "array"])
+def test_a_generator_may_change_the_object_that_it_yields(form):
+    def evolve():
+        graph, array = nx.Graph(), np.zeros((5, 5))
+        for each in (FIRST, SECOND):
+            graph.clear()
+            graph.update(each)
+            array[:] = weights(each, "abcde")
+            yield graph if form == "graph" else array
+
+    schedule = graphs.cycle(evolve())
+    np.testing.assert_allclose([schedule(k).to_dense().numpy() for k in range(2)], EXPECTED)
