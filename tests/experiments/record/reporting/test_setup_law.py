@@ -203,6 +203,29 @@ def test_a_rate_that_depends_on_the_parameters_is_true():
     assert "SGD(lr=0.5)" in read_steps(optimizer=by_count)
 
 
+def test_describing_an_optimizer_draws_no_further_start_from_the_task():
+    class Task:
+        n = 2
+
+        def __init__(self):
+            self.generator = torch.Generator().manual_seed(0)
+
+        def initial(self):
+            return torch.randn(3, generator=self.generator)
+
+        def gradient(self, x, workers, step):
+            return x, x.square().sum(1)
+
+        def evaluate(self, x):
+            return {"loss": x.square().sum(1)}
+
+    class Mine(optim.SGD):
+        pass
+
+    ours, theirs = (experiments.run(Task(), optimizer=partial(cls, lr=0.5), **QUIET) for cls in (Mine, optim.SGD))
+    assert ours["eval/average/loss"] == theirs["eval/average/loss"]
+
+
 class Rule(enum.Enum):
     A = 1
     B = 2
