@@ -8,7 +8,8 @@
 | `bootstrap` | mean, and the middle 95 % of the means of 2,000 resamples; for ten seeds or more |
 | `median` | median, and the 95 % interval of its order statistics; below six seeds their whole range |
 
-Runs that share a seed, as after `pool=`, are not independent, so they count once, with their mean.
+Runs that share a seed, as after `pool=`, are not independent, so they count once, with their mean. If a row has only one
+seed, as with pooled folds, its runs take the place of the seeds.
 """
 
 import math
@@ -53,7 +54,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class Stat:
-    """A mean over seeds with its standard error, which is NaN for one seed. `of` counts all runs, `n` those with a value.
+    """A mean over seeds with its standard error, which is NaN for one run. `of` counts all runs, `n` those with a value.
 
     For other intervals than `se`, `mean` may be a median, `error` is half of a symmetric interval, and `interval` has the ends of
     an asymmetric one. A mean of infinity with n = 0 means that no run reached the target.
@@ -83,6 +84,8 @@ class Stat:
             return cls(math.nan, math.nan, 0, of)
         present_seeds = [seed for seed, v in zip(seeds or (), values) if v is not None]
         by_seed = reduce_by_seed(np.array(present)[:, None], present_seeds)
+        if len(set(present_seeds)) == 1 < len(set(seeds or ())):  # the other seeds have no value
+            by_seed = by_seed.mean(0, keepdims=True)
         centre, low, high = (float(v[0]) for v in spread(by_seed, interval))
         sample = Sample.collect(values, seeds)
         if interval in ("se", "std", "t"):
@@ -125,10 +128,11 @@ class Stat:
 
 
 def group_by_seed(seeds: Sequence[Hashable]) -> list[list[int]]:
-    """Return the indices of each seed's runs. A run that states no seed is a group by itself."""
+    """Return the indices of each seed's runs. A run is a group by itself if it states no seed, or if all have one seed."""
     runs_by_seed = defaultdict(list)
+    is_single = len(set(seeds)) == 1
     for run, seed in enumerate(seeds):
-        runs_by_seed[object() if str(seed) == "None" else seed].append(run)
+        runs_by_seed[object() if is_single or str(seed) == "None" else seed].append(run)
     return list(runs_by_seed.values())
 
 

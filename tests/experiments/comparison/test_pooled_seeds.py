@@ -40,6 +40,17 @@ def test_the_table_the_export_and_the_band_have_the_error_of_the_seeds_means(run
     assert "over 3 seeds" in result.figure.get_suptitle()
 
 
+def test_a_single_seed_keeps_the_spread_of_its_runs_and_says_so(runs):
+    first = [run for run in runs if run.config["seed"] == 0]
+    result = experiments.compare(first, x="round", y=LOSS, pool="optimizer.lr", figure=False)
+    (curves,) = result.curves.values()
+    half = abs(first[0][LOSS] - first[1][LOSS]) / 2
+    assert (result.rows[0][LOSS].error, curves["round", LOSS].error[-1]) == pytest.approx([half, half])
+    said = "have one seed, so the spread is that of the pooled runs"
+    assert said in " ".join(result.notes)
+    assert said not in " ".join(experiments.compare(runs, pool="optimizer.lr", figure=False).notes)
+
+
 def test_the_interactive_page_has_the_band_of_the_seeds_means(runs, by_seed):
     page = html_page.page(experiments.compare(runs, y=LOSS, pool="optimizer.lr", figure=False))
     mean, _, high = json.loads(re.search(rf'"{LOSS}": ?(\[\[.*?\]\])', page)[1])
@@ -61,6 +72,10 @@ def test_each_interval_is_that_of_the_seeds_means(interval):
     plain = Stat.over([2.0, 5.0, 10.0], interval)
     np.testing.assert_equal((pooled.mean, pooled.error, pooled.interval), (plain.mean, plain.error, plain.interval))
     assert (pooled.n, pooled.of) == (5, 6)
+
+
+def test_the_only_seed_of_several_that_has_values_has_no_error():
+    assert str(Stat.over([4.0, 6.0, None, None], seeds=[0, 0, 1, 1])) == "5 (2/4)"
 
 
 def test_runs_that_state_no_seed_count_each():
