@@ -276,6 +276,7 @@ def lockstep(
     aside: Aside = contextlib.nullcontext,
     _on_loss: Callable[[int], None] | None = None,
     _uncounted: StepGradient | None = None,
+    _reports_loss: bool = False,
 ) -> Iterator[tuple[int, State]]:
     """Run rounds `start` to `rounds` − 1, yielding (rounds done, state) after each; see `Rounds`.
 
@@ -305,6 +306,7 @@ def lockstep(
                 aside,
                 on_loss=_on_loss,
                 uncounted=None if _uncounted is None else lambda x, step=step: _uncounted(x, step),
+                reports_loss=_reports_loss,
             )
             engine.compute(grad, counts=steps_to_follow < counted)
             step += 1

@@ -27,6 +27,9 @@ class _Placeholders:
     def __getitem__(self, index: int) -> Tensor:
         raise _NotStarted
 
+    def __len__(self) -> int:
+        raise _NotStarted
+
 
 class _AllWorkers:
     """The `s` of `metrics`. Only the variables that it reads are gathered, as copies."""

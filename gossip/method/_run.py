@@ -168,6 +168,7 @@ class Step(AttributeHints):
 
         The step's first `grad` without `full` gives the recorded training loss, and updates BatchNorm's statistics. If a
         simulated step reads its data only in other ways, it gets one further pass for these, which the run does not count.
+        A gradient function of your own gets no such pass, and the step's last `loss` is recorded.
         """
         return self._on_task(self._full_loss if full and not self._is_placeholder else self._loss, x)
 

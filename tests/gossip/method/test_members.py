@@ -258,21 +258,36 @@ def test_step_without_a_gradient_updates_the_loss_and_batch_norm_once():
 def test_further_pass_leaves_the_random_numbers_of_a_task_alone():
     drawn = []
 
-    def gradient(x, workers, step):
+    def loss(x, i):
         drawn.append(float(torch.rand(())))
-        return x, x.square().sum(1)
+        return x.square().sum()
 
     with torch.random.fork_rng():
         torch.manual_seed(0)
-        simulate(ZerothOrder(), 2, gradient, x0=B[0])
+        simulate(ZerothOrder(), 2, gossip.Problem(loss, 4, B[0]))
         torch.manual_seed(0)
-        assert [drawn[call] for call in (0, 1, 3, 4)] == [float(torch.rand(())) for _ in range(4)]
+        assert drawn[:8] + drawn[12:20] == [float(torch.rand(())) for _ in range(16)]
+
+
+def test_own_gradient_function_gets_no_further_pass_and_its_last_loss_is_recorded():
+    losses = []
+
+    def gradient(x, workers, step):
+        losses.append(x.square().sum(1))
+        return x, losses[-1]
+
+    last = simulate(ZerothOrder(), 2, gradient, x0=B[0])
+    assert len(losses) == 4
+    assert last.loss == pytest.approx(float(losses[-1].mean()))
 
 
 @needs_compiler
 @pytest.mark.integration
-def test_compiled_step_without_a_gradient_has_the_ordinary_loss_and_time():
+@pytest.mark.parametrize("is_own", [False, True])
+def test_compiled_step_without_a_gradient_has_the_ordinary_loss_and_time(is_own):
     options = {"task": TASKS["a quadratic"](4), "cost": gossip.Cost(gossip.work.Constant(1.0), all_gradients=True)}
+    if is_own:
+        options |= {"task": lambda x, workers, step: (x, x.square().sum(1)), "x0": B[1]}
     with collect_warnings() as said:
         compiled = simulate(ZerothOrder(), 20, every=20, compile=True, **options)
     ordinary = simulate(ZerothOrder(), 20, **options)
@@ -354,6 +369,8 @@ def test_round_0_has_no_placeholder_but_keeps_true_values(hook):
 
     assert first_value(methods.PrintedTracking, lambda s: s.y) is None
     assert first_value(methods.PrintedTracking, models) == 0
+    if hook == "state_metrics":
+        assert first_value(methods.PrintedTracking, lambda s: torch.tensor(len(s))) is None
     assert first_value(methods.Tracking, lambda s: s.y) == 0  # its start needs no gradient
 
 
