@@ -12,6 +12,7 @@ from gossip._method_hooks import get_usage
 from gossip._utils.once import warn_once
 from gossip.network.network import Network
 from gossip.state.metrics import check_names
+from gossip.state.optimizer import LocalOptimizer
 
 log = logging.getLogger("gossip")
 
@@ -57,13 +58,15 @@ def _has_placeholders(method: Any, state: Any) -> bool:
 
 
 def call_state_metrics(method: Any, state: Any) -> Any:
-    """Return the method's `state_metrics`, or no values if they need variables that `start` has yet to compute."""
-    if _has_placeholders(method, state):
-        state = state._replace(variables=_Placeholders())
+    """Return the method's `state_metrics`, or no values if they need variables that `start` has yet to compute.
+
+    Under `wrap` they are then NaN, as a loop may read their keys in every report.
+    """
+    shown = state._replace(variables=_Placeholders()) if _has_placeholders(method, state) else state
     try:
-        return method.state_metrics(state)
+        return method.state_metrics(shown)
     except _NotStarted:
-        return {}
+        return {} if isinstance(state.opt, LocalOptimizer) else dict.fromkeys(method.state_metrics(state), math.nan)
 
 
 @torch.no_grad()

@@ -411,6 +411,30 @@ def test_all_processes_stop_calling_metrics_that_have_failed_in_one():
     assert wrapped_in_threads(2, work) == [(1, {}), (1, {})]
 
 
+def test_report_under_wrap_keeps_its_keys_before_the_start():
+    class Reporting(methods.PrintedTracking):
+        def state_metrics(self, state):
+            return {"y": state.variables.y.sum(1)}
+
+    def work(transport):
+        p = nn.Parameter(torch.ones(3))
+        optimizer = gossip.wrap(torch.optim.SGD([p], lr=0.1), Reporting(), graphs.path(2), transport=transport)
+
+        def report():  # threads have no wire for the rest of `optimizer.report`
+            return gossip.state.metrics.read_metrics(optimizer.run.algorithm, optimizer.run.state)[0]["algorithm/y"]
+
+        before = report()
+
+        def closure():
+            (loss := 2 * p.sum()).backward()
+            return loss
+
+        optimizer.step(closure)
+        return math.isnan(before), report()
+
+    assert wrapped_in_threads(2, work) == [(True, 6), (True, 6)]
+
+
 def test_lost_process_is_no_failure_of_the_metrics(monkeypatch):
     def gather(self, rows):
         raise TimeoutError
