@@ -8,11 +8,16 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
-from experiments.config.resolving import _count_file_workers
+from experiments.config.resolving import _count_file_workers, _count_task_workers
 from experiments.record.provenance.settings import flatten_config
 from experiments.run_config import RunConfig
 
 log = logging.getLogger(__name__)
+
+
+def count_workers(config: RunConfig, algorithm: Any) -> int:
+    """Return the number of workers of a call without `n`: that of a task FILE.py:NAME that has its own, or of the graph."""
+    return _count_task_workers(OmegaConf.create({"task": config["task"]}), ()) or count_graph_workers(config, algorithm)
 
 
 def count_graph_workers(config: RunConfig, algorithm: Any) -> int:

@@ -216,6 +216,11 @@ def test_the_command_takes_a_task_or_what_makes_one(overrides, task, tmp_path):
     assert records.read(tmp_path / "run").header["sources"] == {"mine.py": SOURCE}
 
 
+def test_a_run_takes_the_number_of_workers_from_a_named_problem():
+    assert experiments.run(task="mine.py:problem", seed=5, **QUIET).models.equal(simulate(seed=5))
+    assert len(experiments.run(task="mine.py:drawn", **QUIET).models) == 16
+
+
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
