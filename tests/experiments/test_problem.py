@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import pandas as pd
 import pytest
 import scipy.sparse
 import torch
@@ -167,6 +168,19 @@ def test_runs_on_other_sparse_data_are_told_apart(to_sparse):
     runs = [experiments.run(make(each), seed=seed, **QUIET | {"rounds": 1}) for each in matrices for seed in (0, 1)]
     assert count_runs(runs) == [2, 2]
     assert "older" not in str(experiments.compare(runs))
+
+
+@pytest.mark.parametrize(
+    "wrap", [pd.Series, pd.DataFrame, lambda values: [pd.DataFrame({"a": values, "b": [[0], []]})]]
+)
+def test_runs_on_other_tables_are_told_apart(wrap):
+    def make(values):
+        loss = eval("lambda x, i: len(table) * x.sum()", {"__name__": "__main__", "table": wrap(values)})
+        return gossip.Problem(loss, 2, [1.0])
+
+    seeds_and_values = enumerate([[1.0, 2.0], [1.0, 2.0], [1.0, 3.0], [1.0, 3.0]])
+    runs = [experiments.run(make(values), seed=seed, **QUIET | {"rounds": 1}) for seed, values in seeds_and_values]
+    assert count_runs(runs) == [2, 2]
 
 
 def test_a_comparison_does_not_call_the_distance_of_the_optimum_its_value():
