@@ -90,6 +90,20 @@ def test_independent_starts_lie_around_x0():
     assert starts.mean().item() == pytest.approx(3, abs=0.05)
 
 
+@pytest.mark.parametrize(("optimum", "is_wrong"), [(0.5, False), (0.501, False), (0.7, True)])
+def test_a_run_that_ends_below_the_optimum_gets_a_caveat(optimum, is_wrong):
+    problem = gossip.Problem(partial(shifted, 1), 2, [0.0], optimum=[optimum])
+    result = experiments.run(problem, **QUIET | {"rounds": 50})
+    assert ("the given optimum does not minimize the loss" in str(experiments.compare(result))) == is_wrong
+
+
+def test_rounding_at_an_optimum_of_0_gets_no_caveat():
+    problem = gossip.Problem(lambda x, i: x.square().sum(), 2, [1e-8], optimum=[1e-8])
+    result = experiments.run(problem, **QUIET)
+    assert result["eval/average/suboptimality"] < 0
+    assert not records.read(result.folder).notes
+
+
 def test_weight_decay_gets_a_caveat_on_the_metrics(capsys):
     experiments.run(PROBLEM, weight_decay=0.1, **QUIET)
     assert "metrics leave out the optimizer's weight_decay=0.1" in capsys.readouterr().err
