@@ -33,12 +33,15 @@ class Problem:
         x0: the start (d,) of all workers, as a tensor, an array or a list. Every x has its dtype and device. Integers and lists
             get torch's default dtype. `init="independent"` adds standard normal noise for each worker.
         gradient: (x, i) → a tensor or an array (d,), in place of autograd. Both functions may then use NumPy, by `x.numpy()`.
-            It need not be the gradient of `loss`: for a saddle point, negate the part that ascends.
-        optimum: the minimizer x* (d,) of f.
-        metrics: {name: function of x}, each of which returns one number.
+            It must not draw random numbers either: use `noise`. It is not checked against `loss`, so for a saddle point,
+            negate the part that ascends. Then compare and tune by `distance` or `gradient_norm`, as the loss can fall while
+            a run diverges.
+        optimum: the minimizer x* (d,) of f, or the saddle point. It is not checked.
+        metrics: {name: function of one model x (d,)}, each of which returns one number.
         noise: σ. Each gradient gains σ ξ, where ξ ~ N(0, I) depends only on the run's seed, the worker and the step.
         vectorize: call each function once for all workers, under `torch.vmap`, which is faster for many workers. Then i is a
-            tensor, which can index tensors but not lists, and `torch.where` must replace `if`.
+            tensor, which can index tensors but not lists, and `torch.where` must replace `if`. A set or a dict never finds it,
+            so `i in {0, 1}` is false.
 
     `experiments.run` records `loss` f(x) and `gradient_norm` ‖∇f(x)‖ without noise, and your `metrics`. With `optimum`, it also
     records `distance` ‖x − x*‖ and `suboptimality` f(x) − f(x*). None of them includes the optimizer's weight decay. Evaluating
@@ -193,9 +196,7 @@ class Problem:
             if self._vectorize:
                 error.add_note("With vectorize=True, i is a tensor too, so lists, `if` and NumPy do not work.")
             elif self._gradient is None:
-                error.add_note(
-                    f"The worker was {i}. Without gradient=, the data must be tensors too, not NumPy arrays."
-                )
+                error.add_note(f"The worker was {i}. Without gradient=, the data must be tensors too, in that dtype.")
             else:
                 error.add_note(f"The worker was {i}. For NumPy, use x.numpy().")
             raise

@@ -104,7 +104,8 @@ class Round(Step):
     def neighbours(self, v: Tensor, *, to: Tensor | bool | None = None) -> Tensor | tuple[Tensor, Tensor]:
         """Send v to all neighbours, and return their v, with the shape (K, …).
 
-        Empty slots hold 0. So sum with `edges` or `weights`, as in `run.edges @ (run.neighbours(x) - x)`.
+        Empty slots hold 0. So sum with `edges` or `weights`, as in `run.edges @ (run.neighbours(x) - x)`. Without `to`, the
+        result is no pair, and `xs, heard = …` would take the two slots of a ring.
 
         `to` says whom this worker sends to: one truth value for all neighbours, or on an undirected graph one for each slot (K,).
         The result is then a pair. Its second part, `heard` (K,), is like `edges`, but 1 only where a message has arrived. The
@@ -161,7 +162,8 @@ class Round(Step):
     def pick(self, n: int) -> int:
         """Return a random integer from 0 to n − 1, which all workers share like a `coin`.
 
-        `run.i == run.pick(run.n)` wakes one worker, or none if the chosen one has failed.
+        `run.i == run.pick(run.n)` wakes one worker, or none if the chosen one has failed. As a slot, the result may be an
+        empty one. A random neighbour's slot is `(run.edges + run.rand_like(run.edges)).argmax()`.
         """
         if isinstance(n, Tensor):
             raise TypeError(

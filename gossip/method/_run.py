@@ -173,7 +173,7 @@ class Step(AttributeHints):
         return self._on_task(self._full_loss if full and not self._is_placeholder else self._loss, x)
 
     def step(self, x: Tensor, g: Tensor, *, where: Tensor | bool | None = None) -> Tensor:
-        """Return x after one step of the run's optimizer along g, with its momentum, weight decay and clipping.
+        """Return x after one step of the run's optimizer along g, with its learning rate, momentum, weight decay and clipping.
 
         The class must set `uses_optimizer = True`. This is D-PSGD, with any optimizer:
 
@@ -224,7 +224,7 @@ class Step(AttributeHints):
             g = run.grad(s.x) + torch.func.grad(term)(s.x)
 
             accuracy = lambda x: (run.outputs(x, inputs).argmax(1) == targets).float().mean()
-            scores = torch.vmap(accuracy)(run.neighbours(s.x))  # (K,)
+            scores = torch.vmap(accuracy)(run.neighbours(s.x))  # (K,), also for the zero model of an empty slot
 
             loss = lambda x, a, y: F.cross_entropy(run.outputs(x, a[None]), y[None])
             each = torch.vmap(torch.func.grad(loss), (None, 0, 0))(s.x, inputs, targets)  # (b, d), for each example
@@ -238,7 +238,8 @@ class Step(AttributeHints):
         """Return standard normal noise in the shape of v. It differs between workers and calls, and follows the run's seed.
 
         With `shared`, all workers get the same noise, without a message. In a local step, they must have taken equally many
-        steps so far, unlike with `interval`.
+        steps so far, unlike with `interval`. A slot is another link at each worker, so the two ends of a link do not share
+        the draw for their slots.
         """
         return self._on_rows(lambda v: self._draw(rng.normal, v, shared), v)
 
