@@ -283,6 +283,15 @@ def test_describing_muon_does_not_warn_that_it_gets_no_parameter():
     assert not [each for each in caught if "gets no parameter" in str(each.message)]
 
 
+def test_runs_of_0_17_and_later_show_the_values_that_they_share():
+    result = run(optimizer=optim.AdamW)
+    earlier, later = records.read(result.folder), records.read(result.folder)
+    del earlier.header["setup"]["pairwise"], earlier.header["setup"]["graph_has_defaults"]
+    mixed, alone = (format_shared_setup({"row": runs}, (), "setup") for runs in ([earlier, later], [later]))
+    assert mixed == alone
+    assert "eps=1e-08" in mixed[0]
+
+
 def test_the_false_defaults_that_0_17_stored_are_not_shown():
     result = run(scheduler=lambda o: lr_scheduler.OneCycleLR(o, 0.5, total_steps=9, pct_start=0.5))
     earlier, later = records.read(result.folder), records.read(result.folder)
