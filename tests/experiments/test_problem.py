@@ -197,6 +197,14 @@ def test_runs_on_other_tables_are_told_apart(wrap):
     assert count_runs(runs) == [2, 2]
 
 
+def test_problems_whose_optimum_follows_an_argument_are_labelled_by_it():
+    def make(shift):
+        return gossip.Problem(lambda x, i: (x - shift).square().sum(), 2, [0.0], optimum=[shift])
+
+    runs = experiments.sweep(over={"model": [make(1.0), make(2.0)]}, **QUIET | {"rounds": 1})
+    assert [row["label"] for row in experiments.compare(runs).rows] == ["dpsgd shift=1", "dpsgd shift=2"]
+
+
 def test_a_comparison_does_not_call_the_distance_of_the_optimum_its_value():
     problems = {str(b): gossip.Problem(partial(shifted, 1), 2, [1.0], optimum=[b]) for b in (3, 5)}
     results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 1})
