@@ -185,7 +185,12 @@ def test_runs_on_other_sparse_data_are_told_apart(to_sparse):
 
 
 @pytest.mark.parametrize(
-    "wrap", [pd.Series, pd.DataFrame, lambda values: [pd.DataFrame({"a": values, "b": [[0], []]})]]
+    "wrap",
+    [
+        pd.Series,
+        lambda values: pd.DataFrame(dict.fromkeys(range(5), values * 500)),  # every other row differs
+        lambda values: [pd.DataFrame({"a": values, "b": [[0], []]})],
+    ],
 )
 def test_runs_on_other_tables_are_told_apart(wrap):
     def make(values):
