@@ -34,8 +34,6 @@ def stored(tmp_path_factory):
 
 @pytest.mark.parametrize("name", CELLS)
 def test_each_setting_has_one_row_with_all_seeds(tmp_path, stored, name):
-    if "nodes" in name:
-        pytest.importorskip("torch_geometric")
     settings, cell = CELLS[name]
     folders = execute(cell, (0, 1), tmp_path)
     rows, comparison = compare(folders)

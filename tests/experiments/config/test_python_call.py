@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, Ten
 import gossip
 import graphs
 from experiments.data.supervised.loaders import unpack_loaders
+from graphs.pyg import import_pyg
 from tests.support.python_runs import TEST, TRAIN, assert_same_run, fit, make_model
 
 pytestmark = pytest.mark.integration
@@ -154,7 +155,7 @@ def test_loaders_need_equal_collate_functions_but_not_the_same(make_collate):
 
 
 def test_loaders_of_pytorch_geometric_are_compared_without_their_data_sets():
-    loader = pytest.importorskip("torch_geometric.loader").DataLoader
+    loader = import_pyg("loader").DataLoader
     assert unpack_loaders([loader(part, 3, True) for part in PARTS], SAMPLES, {}).train == PARTS
     with pytest.raises(ValueError, match="the same collate_fn"):
         unpack_loaders([loader(PARTS[0], 3), loader(PARTS[1], 3, follow_batch=["x"])], SAMPLES, {})

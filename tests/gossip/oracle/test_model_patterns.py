@@ -17,6 +17,7 @@ from experiments.record import records
 from gossip.oracle.calls import cloned, take, tensors
 from gossip.oracle.halving import Halving
 from gossip.oracle.replica import copied
+from graphs.pyg import import_pyg
 
 
 class Branch(nn.Module):
@@ -119,7 +120,7 @@ class Assigning(nn.Linear):
 
 @pytest.mark.parametrize("kind", ["graph", "object"])
 def test_a_model_that_assigns_to_its_batch_gets_the_original_in_every_pass(kind):
-    make = pytest.importorskip("torch_geometric.data").Data if kind == "graph" else SimpleNamespace
+    make = import_pyg("data").Data if kind == "graph" else SimpleNamespace
     model = Assigning(4, 3)
     oracle = gossip.Oracle(model, cross_entropy)
     x = oracle.layout.flatten(model).detach().repeat(2, 1)

@@ -16,6 +16,7 @@ from experiments.planning.trust import with_code
 from experiments.record import records
 from experiments.record.evaluation.metric_options import _share_samples
 from experiments.runners.building import build
+from graphs.pyg import import_pyg
 from tests.support.command import here  # noqa: F401
 from tests.support.configs import config
 
@@ -200,7 +201,7 @@ def test_the_function_counts_as_the_users_code(measuring, tmp_path):
 
 
 def test_a_graph_is_evaluated_on_its_training_nodes():
-    data = pytest.importorskip("torch_geometric.datasets").KarateClub()[0]
+    data = import_pyg("datasets").KarateClub()[0]
 
     def plain_loss(model, task):
         return cross_entropy(model(task.whole.x, task.whole.edge_index)[data.train_mask], data.y[data.train_mask])

@@ -16,6 +16,7 @@ from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import metrics, records
 from experiments.runners.building import build
 from gossip.state.by_shape import ByShape
+from graphs.pyg import import_pyg
 from tests.support import under_torchrun
 from tests.support.configs import config
 
@@ -127,8 +128,6 @@ def test_decay_of_an_unknown_optimizer_is_left_out_with_the_only_note():
     ],
 )
 def test_heterogeneity_agrees_with_the_function_of_that_name(options):
-    if "karate" in options:
-        pytest.importorskip("torch_geometric")
     setup = build(config("n=4", "dtype=float64", "evaluate_objective=true", *options.split()))
     x = setup.task.initial()[None]
     row = metrics.measure_in_turn(setup.task, lambda _: (x, {}), torch.zeros(4), range(4), options=setup.metric_options)
@@ -147,7 +146,7 @@ def test_convex_objective_differs_from_the_suboptimality_by_a_constant(task):
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "fedavg"])
 def test_objective_of_nodes_with_a_wide_halo_is_the_loss_on_the_whole_graph(algorithm):
-    geometric = pytest.importorskip("torch_geometric.nn")
+    geometric = import_pyg("nn")
     options = {"task": "karate", "task.halo": 3, "n": 5, "algorithm": algorithm, "evaluate_train": True}
     result = experiments.run(geometric.GCN(34, 4, 2), **options, **QUIET)
     assert result["eval/average/objective"] == pytest.approx(result["eval/average/train_loss"], rel=1e-10)
