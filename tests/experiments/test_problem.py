@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
@@ -190,6 +191,8 @@ def test_runs_on_other_sparse_data_are_told_apart(to_sparse):
         pd.Series,
         lambda values: pd.DataFrame(dict.fromkeys(range(5), values * 500)),  # every other row differs
         lambda values: [pd.DataFrame({"a": values, "b": [[0], []]})],
+        lambda values: pd.Series([np.pad(values, 1000)]),  # the array's text leaves out its middle
+        lambda values: pd.Series([torch.tensor(values), torch.zeros(2)]),
     ],
 )
 def test_runs_on_other_tables_are_told_apart(wrap):
