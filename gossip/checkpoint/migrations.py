@@ -64,6 +64,8 @@ Version 16 changed only the records beside the checkpoints.
 
 Version 17 added `effort` to the command's runs: the axes `exchanges` and `gradients` so far. A run that resumes without it lacks
 these axes. The leaf `steps` of a `Method` is negative from its `start` until its first round has ended.
+
+Version 18 changed only the records beside the checkpoints.
 """
 
 import math
@@ -77,7 +79,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 17
+VERSION = 18
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
