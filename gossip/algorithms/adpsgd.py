@@ -1,7 +1,7 @@
 """AD-PSGD: asynchronous D-PSGD, in which a worker averages with one random neighbour (Lian et al. 2018, arXiv 1710.06952).
 
 This file has no update of its own. The gradient step is `DPSGD.compute` in dpsgd.py, and the average is D-PSGD's x ← W x on a
-network of only the two workers, with all weights 1/2. A clock calls both:
+network of only the two workers, with the weight 1/2, which network/_pair_weight.py defines. A clock calls both:
 
 - In a simulation, `AsynchronousRun._run_events` in clocks/asynchronous/run.py. For the default options on a CPU, `_run_pairs`
   below it writes out both lines of the formula, with the same result.
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from gossip.algorithms.dpsgd import DPSGD
+from gossip.network._pair_weight import PAIR_WEIGHT
 from graphs import static
 from graphs.analysis.moments import MAX_WORKERS
 from graphs.analysis.pair_averaging import contraction_in_turns, sample_contraction_in_turns, union_graph
@@ -55,7 +56,7 @@ class ADPSGD(DPSGD):
         It is exact up to 256 workers. Above that, it is estimated from seeded runs. For the factor of a synchronous round with
         the weights W, use `graphs.slem(W)`.
         """
-        if self.get_message_dtype() is not None:
+        if self.get_message_dtype() is not None or PAIR_WEIGHT != 0.5:
             return None
         find_rate = contraction_in_turns if len(W) <= MAX_WORKERS else sample_contraction_in_turns
         return find_rate(union_graph(static(W)))

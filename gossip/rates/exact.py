@@ -12,6 +12,7 @@ from gossip.cost.compute import Constant, Exponential, Slow, Summed
 from gossip.cost.model import Cost
 from gossip.membership.schedules import drop_messages
 from gossip.multi_gossip import MultiGossip
+from gossip.network._pair_weight import PAIR_WEIGHT
 from gossip.rates.method import Method, find_rate_owner
 from graphs import Links, Schedule, contraction, predict_consensus
 from graphs.analysis import cayley
@@ -94,7 +95,7 @@ def _compute_in_pairs(method: Method, clock: Asynchronous, exact: bool = True) -
     if type(clock) is not Asynchronous or changes_order or clock._mixes_many or not _has_equal_links(cost):
         return None
     graph = union_graph(method.schedule)
-    if graph.directed:
+    if graph.directed or PAIR_WEIGHT != 0.5:  # the formulas are those of an average
         return None
     takes_time = cost.message(0, 1, 1.0) > 0
     if _takes_turns(cost, n):

@@ -6,6 +6,7 @@ from typing import Literal
 import graphs
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous, choose_exchange_kind
+from gossip.network._pair_weight import PAIR_WEIGHT
 from graphs import Schedule
 from graphs.analysis.pair_averaging import union_graph
 
@@ -37,8 +38,8 @@ def describe_unused_mixing(algorithm: Algorithm, schedule: Schedule, clock: Cloc
         return "the mixing weights have no effect, as this method uses only the graph's edges"
     if schedule.static:
         return (
-            "the mixing weights have no effect on the exchanges: asynchronous workers exchange in pairs with the weight ½, so "
-            "only the graph's edges are used"
+            "the mixing weights have no effect on the exchanges: asynchronous workers exchange in pairs with the weight "
+            f"{PAIR_WEIGHT:g}, so only the graph's edges are used"
         )
     return (
         "only the edges of the schedule are used, all of them at all times, because asynchronous workers exchange in pairs and "

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.clocks._simulated_live.events import End
+from gossip.network._pair_weight import PAIR_WEIGHT
 from gossip.network.codec import (
     MessageCodec,
     check_buffer_count,
@@ -24,7 +25,7 @@ Message = tuple[Tensor, ...]  # the tensors (1, …) that one worker has sent, a
 
 
 class EndsNetwork(SubsetNetwork):
-    """For each of its rows, what a `PairNetwork` is for a real worker: one neighbour with the weight ½, and the same keys.
+    """For each of its rows, what a `PairNetwork` is for a real worker: one neighbour with `PAIR_WEIGHT`, and the same keys.
 
     Args:
         x: the initial models (n, d).
@@ -87,7 +88,7 @@ class EndsNetwork(SubsetNetwork):
 
     @property
     def weights(self) -> Tensor:
-        return torch.full((len(self.workers), 1), 0.5, dtype=torch.float64)
+        return torch.full((len(self.workers), 1), PAIR_WEIGHT, dtype=torch.float64)
 
     def keys(self, shared: bool = False) -> Tensor:
         self._draws += 1
@@ -147,7 +148,7 @@ class EndsNetwork(SubsetNetwork):
 
     def receive(self, *into: Tensor, scale: float = 1.0) -> None:
         own, theirs = self._pop_delivered()
-        for messages, weight in ((own, -0.5), (theirs, 0.5)):
+        for messages, weight in ((own, -PAIR_WEIGHT), (theirs, PAIR_WEIGHT)):
             payloads = self._decode(messages)
             check_buffer_count(len(payloads), len(into))
             for payload, buffer in zip(payloads, into):

@@ -16,6 +16,7 @@ from gossip.clocks.asynchronous.events import Event
 from gossip.clocks.asynchronous.run import AsynchronousRun, WorkerGradient
 from gossip.clocks.asynchronous.subset_state import gather_state, view_first_rows, write_back
 from gossip.clocks.live.pair import find_in_flight_leaves
+from gossip.network._pair_weight import PAIR_WEIGHT
 from gossip.network.codec import MessageCodec
 from gossip.network.payload import naming
 from gossip.network.subset import SubsetNetwork
@@ -133,7 +134,7 @@ class LiveRun(AsynchronousRun):
                 self.net.count(end, bits)
             if kind != "request":
                 for row, own, theirs in zip(rows, self._read(index, number), self._read(end.opposite, number)):
-                    row.sub_(own, alpha=0.5).add_(theirs, alpha=0.5)
+                    row.sub_(own, alpha=PAIR_WEIGHT).add_(theirs, alpha=PAIR_WEIGHT)
 
     def _read(self, index: int, number: int) -> Message:
         key = index, number

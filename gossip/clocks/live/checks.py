@@ -1,5 +1,6 @@
 """Checks of the arguments of a live run."""
 
+from gossip.network._pair_weight import PAIR_WEIGHT
 from graphs import Incompatible, Schedule, Topology, from_edges
 
 
@@ -27,7 +28,7 @@ def edges_of(schedule: Schedule) -> Topology:
         if (violation := schedule.offence(name)) is not None:
             raise Incompatible(
                 f"The live clock needs a mixing matrix that is {name}, but {violation}. It uses only the edges, always with the "
-                "weights ½. Pass an undirected topology."
+                f"weight {PAIR_WEIGHT:g}. Pass an undirected topology."
             )
     W = schedule(0)
     sparse = W if W.is_sparse else W.to_sparse_coo()

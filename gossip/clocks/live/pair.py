@@ -23,10 +23,11 @@ from gossip.network.placement import Placement
 from gossip.network.routing import Edges
 from gossip.network.skipping import SkippingNetwork
 from gossip.network.staging import SlotBuffers, Staging
+from gossip.network.subset import HALF
 from gossip.state import tree
 from graphs import Incompatible, static
 
-PAIR = static(torch.full((2, 2), 0.5, dtype=torch.float64))
+PAIR = static(HALF.clone())
 TRIAL_COLUMNS = 4096  # of the model, in the trial exchanges of `find_in_flight_leaves`
 
 
@@ -103,7 +104,7 @@ class PairBuffers(Staging):
 
 
 class PairNetwork(FiniteNetwork):
-    """The network of worker `own` and one neighbour, with W = [[½, ½], [½, ½]]; a round is an exchange of the two.
+    """The network of worker `own` and one neighbour, whose weight is `PAIR_WEIGHT`; a round is an exchange of the two.
 
     Args:
         own, peer: the two workers; −1 for a neighbour that is not chosen yet.
@@ -272,7 +273,7 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
     try:
         algorithm.check(PAIR)
     except Incompatible as reason:
-        raise Incompatible(f"Under the live clock W is that of a pair, [[½, ½], [½, ½]]. {reason}") from None
+        raise Incompatible(f"Under the live clock W is that of a pair, {HALF.tolist()}. {reason}") from None
 
 
 def find_in_flight_leaves(algorithm: Algorithm, state: State) -> frozenset[str]:
