@@ -24,7 +24,7 @@ GRAPHS = {
 
 def names() -> dict[str, type[gossip.Algorithm]]:
     """The name of each page, ordered by the names that the literature uses."""
-    ordered = sorted(facts.ALGORITHMS, key=lambda cls: facts.words_of(cls)[0].lower())
+    ordered = sorted([gossip.ADPSGD, *facts.ALGORITHMS], key=lambda cls: facts.words_of(cls)[0].lower())
     return {f"algorithms/{cls.__module__.rpartition('.')[2]}": cls for cls in ordered}
 
 
@@ -36,16 +36,17 @@ def pages() -> Iterator[tuple[str, str]]:
 def _page(cls: type[gossip.Algorithm]) -> str:
     name, does, paper = facts.words_of(cls)
     algorithm = facts.made(cls)
+    has_rounds = not algorithm.needs_asynchronous_clock
     summary = {
         "Paper": re.sub(r"\d{4}\.\d{5}", r"`\g<0> <https://arxiv.org/abs/\g<0>>`__", paper.strip("–")),
         "Recipes": ", ".join(map(_list_recipe, usage.find_recipes(cls))),
     }
     features = {
-        "the synchronous (lockstep) clock": True,
+        "the synchronous (lockstep) clock": has_rounds,
         "the :doc:`asynchronous clock </how-to/asynchronous>`, in virtual time": facts.asynchronous(algorithm),
         "the :doc:`live clock </how-to/asynchronous>`, in real time": facts.live(algorithm),
         "several local steps per round": algorithm.steps_locally,
-        "overlap of communication and computation": algorithm.overlaps,
+        "overlap of communication and computation in rounds": has_rounds and algorithm.overlaps,
         "a :doc:`compressor </reference/compressors>`": facts.compresses(cls),
         "the :doc:`failure </how-to/faults>` of a worker or link": algorithm.restarts,
     }
@@ -53,7 +54,7 @@ def _page(cls: type[gossip.Algorithm]) -> str:
     costs = {
         f"bits that each of {N} workers sends per round" if algorithm.averages_all else "bits per message": plain,
         "the same with the ``Natural`` compressor": compressed,
-        "model-sized vectors besides the model and the optimizer state": facts.kept(algorithm),
+        "model-sized vectors besides the model and the optimizer state": facts.kept(algorithm) if has_rounds else "",
     }
     fields = "\n".join(f":{key}: {value}" for key, value in summary.items() if value)
     return f"""{name}
@@ -107,6 +108,8 @@ Costs
 def _graphs(algorithm: gossip.Algorithm) -> str:
     if facts.has_server(algorithm):
         return "The workers exchange with a server, which is worker 0, so the graph does not matter."
+    if algorithm.needs_asynchronous_clock:
+        return "The graph must be undirected and connected. A pair of neighbours always averages with equal weights."
     needs = facts.requirements(algorithm)
     accepted = {name: facts.accepts(algorithm, mixing) for name, mixing in GRAPHS.items()}
     if algorithm.averages_all and all(accepted.values()):

@@ -116,7 +116,7 @@ def _run_scripts(rank, size, store):
         exec(script, names)
         return float((names["model"](inputs).detach() - inputs[:, :1]).square().mean())
 
-    scripts = {cls.__name__: usage.write_script(cls) for cls in ALGORITHMS}
+    scripts = {cls.__name__: usage.write_script(cls) for cls in (*ALGORITHMS, gossip.ADPSGD)}
     initial = compute_loss(scripts["DPSGD"].partition("algorithm =")[0])
     ratios = {name: compute_loss(script) / initial for name, script in scripts.items()}
     disconnect()
