@@ -18,7 +18,7 @@ from tests.support import PATIENCE, launch, until, values
 from tests.support.guides import blocks, page, ran
 
 PACKAGE = Path(gossip.__file__).parent
-*_, ALGORITHM, SCRIPT = blocks(page("tutorials/own-algorithm.md"))
+ALGORITHM, SCRIPT, *_ = blocks(page("reference/example-algorithms.md"))
 WALK = page("development/architecture.md").partition("## One step of D-PSGD")[2].partition("\n## ")[0]
 STACK, ARITHMETIC = re.findall(r"(?:^\|.*\n)+", WALK, re.MULTILINE)
 SIZE, ROUNDS, BETA = 3, 100, 0.3
