@@ -11,7 +11,6 @@ if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
 CHILDREN = {
-    "how-to/install": "changelog reference/corrections",
     "how-to/choose-an-algorithm": "how-to/compression how-to/planning how-to/privacy",
     "how-to/asynchronous": "how-to/simulated-time how-to/faults how-to/attacks",
     "how-to/sweeps": "how-to/protocol",
@@ -26,12 +25,14 @@ CHILDREN = {
     "reference/datasets": "reference/input-files reference/models reference/records reference/formats "
     "reference/glossary",
     "results/benchmark": "results/gallery results/published results/race results/compressors results/performance "
-    "results/robustness results/planner results/papers reference/related-libraries",
+    "results/robustness reference/related-libraries",
     "development/contributing": "development/architecture",
 }
 REDIRECTS = {
     "tutorials/own-model": "tutorials/own-data.html#your-own-model-in-a-notebook",
     "results/large-models": "results/performance.html",
+    "results/planner": "how-to/planning.html#accuracy-of-the-planner",
+    "results/papers": "how-to/protocol.html",
 }
 
 

@@ -24,6 +24,10 @@ def test_every_page_is_in_the_sidebar():
     assert [name for name in names if entries.count(name) != 1] == [], "list it once in _ext/navigation.py"
 
 
+def test_concepts_are_short():
+    assert len(page("tutorials/concepts.md").split()) <= 600
+
+
 def test_redirects_lead_from_removed_pages_to_existing_ones():
     for former, current in NAVIGATION["REDIRECTS"].items():
         assert not (DOCS / f"{former}.md").exists()
@@ -75,7 +79,7 @@ def test_the_api_has_every_exported_name_and_starts_with_the_entry_points():
 def test_every_algorithm_has_a_page_that_says_what_it_accepts(monkeypatch):
     monkeypatch.syspath_prepend(DOCS / "_ext")
     pages = dict(runpy.run_path(DOCS / "_ext" / "algorithm_pages.py")["pages"]())
-    assert len(pages) == len(gossip.algorithms.__all__) - 1  # the page of AD-PSGD is written by hand
+    assert len(pages) == len(gossip.algorithms.__all__)
     choco, sgp = pages["algorithms/choco"], pages["algorithms/sgp"]
     assert choco.startswith("CHOCO-SGD\n")
     assert "https://arxiv.org/abs/1902.00340" in choco
@@ -83,3 +87,8 @@ def test_every_algorithm_has_a_page_that_says_what_it_accepts(monkeypatch):
     assert "gossip.Choco(compressor=gossip.Sign(bucket=256))" in choco
     assert "(one-peer exponential)\n     - no" in choco
     assert "(one-peer exponential)\n     - yes" in sgp
+    adpsgd = pages["algorithms/adpsgd"]
+    assert "gossip-sgd train algorithm=adpsgd\n" in adpsgd
+    assert ":Recipes: ``recipe=adpsgd``, ``recipe=adpsgd_live``" in adpsgd
+    assert "(lockstep) clock\n     - no" in adpsgd
+    assert "in real time\n     - yes" in adpsgd
