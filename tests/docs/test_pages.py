@@ -31,7 +31,7 @@ import gossip
 from experiments.entry.gossip_sgd.__main__ import main
 from tests.docs import commands
 from tests.support import launch, values
-from tests.support.guides import DOCS, FENCE, PAGES, README, ROOT, page, parse
+from tests.support.guides import DOCS, FENCE, PAGES, README, ROOT, SETUPS, page, parse
 from tests.support.shown import check_records
 from tests.tables import filled
 
@@ -134,7 +134,7 @@ def test_examples_run_and_print_documented_output(path, folder, capsys):
         check_records(folder)
 
 
-@pytest.mark.parametrize("path", PAGES, ids=name)
+@pytest.mark.parametrize("path", [*PAGES, SETUPS], ids=name)
 def test_code_blocks_have_valid_syntax_and_options(path):
     for block in parse(page(path)):
         assert block.directive in ("", "run", "output") or (block.directive in ("file", "skip") and block.argument)
@@ -165,7 +165,7 @@ def anchors(path):
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("path", [*PAGES, ROOT / "CHANGELOG.md"], ids=name)
+@pytest.mark.parametrize("path", [*PAGES, SETUPS, ROOT / "CHANGELOG.md"], ids=name)
 def test_links_and_anchors_resolve(path):
     for target, anchor in links(path):
         assert target.is_file() or any(target.glob("*.md")), target

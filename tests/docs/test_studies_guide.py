@@ -12,7 +12,7 @@ from experiments import studies
 from tests.support.guides import page
 
 FOLDER = Path(studies.__file__).parent
-TABLE = page("results/published.md").partition("## The scripts behind this manual")[2].partition("\n## ")[0]
+TABLE = page("development/contributing.md").partition("## The scripts behind this manual")[2].partition("\n## ")[0]
 
 
 def test_every_study_is_documented_and_has_a_main():

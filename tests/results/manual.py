@@ -113,7 +113,7 @@ def of_robustness():
         )
 
 
-# -- compressors.md and planner.md -------------------------------------------------------------------------------------
+# -- compressors.md and planning.md ------------------------------------------------------------------------------------
 
 
 def with_compressors(case, names):
@@ -170,7 +170,7 @@ def of_fashion():
         ),
     }
     for label, case in cases.items():
-        yield Row("planner", "Accuracy of the planner", label, partial(slowdown, *case), True, "fashion")
+        yield Row("planning", "Accuracy of the planner", label, partial(slowdown, *case), True, "fashion")
 
 
 # -- stored scores -----------------------------------------------------------------------------------------------------

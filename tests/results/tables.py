@@ -1,17 +1,18 @@
-"""Reads the numbers that the tables of docs/results print."""
+"""Reads the numbers that the tables of the manual print."""
 
 import math
 import re
 
 from tests.support.guides import ROOT
 
-FOLDER = ROOT / "docs" / "results"
+FOLDERS = ROOT / "docs" / "results", ROOT / "docs" / "how-to"
 
 
 def tables(page):
     """{section: rows of cells, the head first}. The section of a generated table is its name."""
     found, section = {}, ""
-    for line in (FOLDER / f"{page}.md").read_text(encoding="utf-8").splitlines():
+    file = next(file for folder in FOLDERS for file in folder.glob(f"{page}.md"))
+    for line in file.read_text(encoding="utf-8").splitlines():
         if heading := re.match(r"#+ (.*)|<!-- table: (\w+)", line):
             section = heading[1] or heading[2]
         elif line.startswith("|") and "---" not in line:

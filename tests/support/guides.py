@@ -10,6 +10,7 @@ import torch
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 README = ROOT / "README.md"
+SETUPS = ROOT / "experiments/conf/study/README.md"
 SECTIONS = ("tutorials", "how-to", "reference", "results", "development")
 PAGES = [README, *(path for section in SECTIONS for path in sorted((DOCS / section).glob("*.md")))]
 FENCE = re.compile(r"^(?: *<!-- (\w+)(?:: ([^\n]*?))? -->\n)? *```([^\n]*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
@@ -49,7 +50,7 @@ def ran(*code: str) -> tuple[dict[str, Any], list[tuple]]:
     return names, printed
 
 
-PROTOCOL_PAGES = page("how-to/protocol.md") + page("results/papers.md")
+PROTOCOL_PAGES = page("how-to/protocol.md") + page(SETUPS)
 
 
 def read_protocol_file(name):
