@@ -19,9 +19,10 @@ from tests.support.placed import needed
 from tests.tables import table
 
 N, D = 8, 1000
-# Those with synchronous rounds. The page of AD-PSGD is how-to/asynchronous.md.
+# Those with synchronous rounds.
 ALGORITHMS = [getattr(gossip, name) for name in sorted(gossip.algorithms.__all__, key=str.lower) if name != "ADPSGD"]
 MAIN = gossip.DPSGD, gossip.ADPSGD, gossip.Choco, gossip.AllReduce
+PUBLISHED_WITH_RESCALE = gossip.QGDSGDm, gossip.DecentLaM, gossip.SlowMo, gossip.KGT, gossip.LEAD
 
 
 def made(cls: type[Algorithm]) -> Algorithm:
@@ -152,11 +153,9 @@ def cite(paper: str) -> str:
 def describe(cls: type[Algorithm]) -> tuple[str, ...]:
     """Its row in the tables of algorithms."""
     name, does, paper = words_of(cls)
-    if cls is gossip.ADPSGD:  # its page is a guide, and its config names a function that also sets the clock
-        link, choice = "../how-to/asynchronous.md", "adpsgd"
-    else:
-        link, choice = source(cls), find_choice(cls)
-    return f"[{name}]({link})", f"`{cls.__name__}`", f"`{choice}`", does, cite(paper)
+    choice = "adpsgd" if cls is gossip.ADPSGD else find_choice(cls)  # its config names a function
+    mark = "†" if cls in PUBLISHED_WITH_RESCALE else ""
+    return f"[{name}]({source(cls)}){mark}", f"`{cls.__name__}`", f"`{choice}`", does, cite(paper)
 
 
 def algorithms() -> str:

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from sklearn.datasets import load_wine
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -24,11 +23,11 @@ TEXT = {name: page(f"tutorials/{name}.md") for name in ("own-data", "pretrained"
 
 def test_csv_tutorial_trains_and_writes_a_figure(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    wine = load_wine(as_frame=True).frame.rename(columns={"target": "label"})
-    wine.assign(label=wine["label"].map({0: "a", 1: "b", 2: "c"})).to_csv("data.csv", index=False)
     first, look, keep = blocks(TEXT["own-data"], "bash")
-    install, sweep, figure = [shlex.split(line) for line in first.splitlines()]
+    install, write, sweep, figure = [shlex.split(line) for line in first.splitlines()]
     assert install == ["pip", "install", ".[lab]"]
+    assert write[:2] == ["python", "-c"]
+    exec(write[2], {})
     assert sweep[:2] == ["gossip-sgd", "train"]
     monkeypatch.setattr(sys, "argv", ["train", *sweep[2:], "track=off", "progress=false"])
     train.cli()
