@@ -7,6 +7,7 @@ from typing import Any
 
 from experiments._compat.deprecated import IGNORING_WEIGHTS, PLAIN_GOSSIP
 from experiments.comparison.note import Note
+from experiments.comparison.own_loops import choose_advice
 from experiments.comparison.selection import labels
 from experiments.comparison.selection.versions import with_key
 from experiments.comparison.stats.significance import join_labels
@@ -42,7 +43,7 @@ def add_to_configs(runs: list[Run], key: str = KEY) -> tuple[list[Run], list[str
     for run in runs:
         if run.fields[key] is not None and not (run.setting in renewed and any(run is each for each in former)):
             gaps[run.setting].append(run.fields[key])
-    remedy = f". {_REMEDY}" if key == EFFECTIVE else ""
+    remedy = choose_advice(runs, f". {_REMEDY}") if key == EFFECTIVE else ""
     if not gaps:
         raise ValueError(f"No run has recorded a {key}. It needs a method that mixes over a graph{remedy}.")
 
@@ -110,7 +111,8 @@ def _describe_other_rates(runs: list[Run]) -> Iterator[str]:
         fact = f"{KEY} describes the graph, and some methods have another gap on it: {_join(different)}"
         yield Note(fact, f"See x={EFFECTIVE}")
     if unknown:
-        yield Note(f"{KEY} describes the graph. The {EFFECTIVE} may be far from it for {_join(unknown)}", _REMEDY)
+        fact = f"{KEY} describes the graph. The {EFFECTIVE} may be far from it for {_join(unknown)}"
+        yield Note(fact, choose_advice(runs, _REMEDY))
 
 
 def _describe_doubtful_gaps(runs: list[Run]) -> Iterator[str]:

@@ -16,7 +16,7 @@ from experiments import compare as command
 from experiments.compare import Stat, compare
 from experiments.comparison.stats import statistics
 from experiments.comparison.tables.table import best, latex
-from experiments.record import records, writing
+from experiments.record import lock, records, writing
 from tests.support import launch, values
 from tests.support.comparisons import config, write
 
@@ -164,12 +164,13 @@ def test_incomplete_runs_are_named_and_left_out(tmp_path):
     write(tmp_path / "b", config(1), stop=10)
     write(tmp_path / "c", config(0, "Choco"), stop=20)
     writing.write_status(tmp_path / "d", {"status": "incompatible", "reason": "row 3 of W(0) sums to 1.2, not 1"})
-    result = compare(tmp_path)
+    with lock.hold(tmp_path / "b"):  # as its process does
+        result = compare(tmp_path)
     assert [(r["label"], r["runs"]) for r in result.rows] == [("DPSGD", 1), ("Choco (round 20/50)", 1)]
     text = "\n".join(result.notes)
     assert f"{tmp_path / 'd'}: incompatible, left out: row 3 of W(0) sums to 1.2, not 1" in text
     assert f"DPSGD: {tmp_path / 'b'} is running, round 10/50, left out" in text
-    assert f"Choco: {tmp_path / 'c'} is running, round 20/50, shown at its last evaluation" in text
+    assert f"Choco: {tmp_path / 'c'} was killed, round 20/50, shown at its last evaluation" in text
     assert result.figure is not None
     assert "2 incomplete" in result.figure.get_suptitle()
 
