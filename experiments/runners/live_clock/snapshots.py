@@ -39,7 +39,7 @@ class WorkerStats(NamedTuple):
 class Snapshot(NamedTuple):
     """A worker's model, stored in `file`, for the evaluations at `rounds`.
 
-    It is taken when the worker learns that the run has reached these rounds. Several may pass during one of its steps.
+    It is taken as soon as the worker hears that the run has reached these rounds, also in the middle of a step.
     The last one refers to the worker's `unmixed` snapshot, if final gossip rounds lie between them.
     """
 
@@ -191,6 +191,7 @@ def _evaluate(config: RunConfig, setup: Setup, round: int, snapshots: list[Snaps
     evaluation["exchanges"] = point.traffic[0] / count  # each is between two workers, so it has one message from each
     complete_effort(evaluation, config, setup, point, has_rounds=False)
     evaluation["workers"] = count
+    evaluation["train/loss"] = float(point.losses.double().nanmean())  # a slow worker may not have stepped yet
     evaluation |= average_metrics(each.state_metrics or {} for each in stats)
     if reports := [each.report for each in stats if each.report is not None]:
         evaluation |= _summarise_reports(reports, config["nonfinite"] == "skip")

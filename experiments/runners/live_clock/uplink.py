@@ -39,7 +39,7 @@ class RunEnded(Exception):
 class Uplink:
     """Sends a worker's snapshots, checkpoints and events in the background, and receives the coordinator's decisions.
 
-    The training thread calls the public methods. The connection's threads call `_handle_message` and `_set_error`, which change
+    The worker's threads call the public methods. The connection's threads call `_handle_message` and `_set_error`, which change
     the fields under one condition variable and wake whoever waits. The first error stays, and ends every wait.
 
     Args:
@@ -122,6 +122,11 @@ class Uplink:
         """Queue a checkpoint, whose tensors must not change until `await_confirmation` has returned."""
         self._expect_confirmation()
         self._connection.send({"kind": "checkpoint"}, partial(archive.dump, state_dict))
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether `await_confirmation` would have to wait."""
+        return self._unconfirmed > 0
 
     def await_confirmation(self) -> None:
         """Wait until the checkpoints that were sent are on the coordinator's disk."""

@@ -217,6 +217,8 @@ class Live:
         self._handover_requests: list[Edge] = []  # restarted neighbours that wait for a copy of this worker's state
         self.extra: dict[str, Any] = {}
         self.capture_extra: Callable[[], dict[str, Any]] = lambda: self.extra
+        # Called under the lock when a neighbour has told its step counts, and before its message changes the model.
+        self._on_progress: Callable[[], None] | None = None
         self._final_model: Tensor | None = None  # the model after `finish`
         net = self._make_network(-1, Meter(topology.n))
         self.state = algorithm.init(x, net) if start is None else start(net)
@@ -699,6 +701,8 @@ class Live:
             self._check_open(edge)
             kind, number = self.progress.update(header, edge.peer)
             self._shared_stream.join()
+            if self._on_progress is not None:
+                self._on_progress()
         edge._is_held = False
         handover = None
         if kind in (MODEL, ANSWER):
@@ -742,11 +746,14 @@ class Live:
             self._awake_after[edge.peer] = envelope.meetings
         edge._peer_is_held = envelope.kind == _HELD
         edge.delivered = envelope.received
-        if self.lock.acquire(
-            timeout=self._heartbeat.interval / 20
-        ):  # otherwise the next note wakes the waiting threads
-            self.lock.notify_all()
-            self.lock.release()
+        if self.lock.acquire(timeout=self._heartbeat.interval / 20):  # otherwise the next note does this
+            try:
+                self.lock.notify_all()
+                if self._on_progress is not None:
+                    self._shared_stream.join()
+                    self._on_progress()
+            finally:
+                self.lock.release()
         return True
 
     def _is_exchanging(self, edge: Edge) -> bool:
