@@ -24,8 +24,9 @@ def test_every_page_is_in_the_sidebar():
     assert [name for name in names if entries.count(name) != 1] == [], "list it once in _ext/navigation.py"
 
 
-def test_concepts_are_short():
+def test_concepts_are_short_and_the_readme_links_to_them_first():
     assert len(page("tutorials/concepts.md").split()) <= 600
+    assert re.search(r"\]\((.*?)\)", page(README))[1] == "docs/tutorials/concepts.md"
 
 
 def test_redirects_lead_from_removed_pages_to_existing_ones():
@@ -92,3 +93,10 @@ def test_every_algorithm_has_a_page_that_says_what_it_accepts(monkeypatch):
     assert ":Recipes: ``recipe=adpsgd``, ``recipe=adpsgd_live``" in adpsgd
     assert "(lockstep) clock\n     - no" in adpsgd
     assert "in real time\n     - yes" in adpsgd
+
+
+def test_help_on_the_attacks_names_each_of_them():
+    names = [
+        name for name, value in vars(gossip.attacks).items() if gossip.attacks.Attack in getattr(value, "__bases__", ())
+    ]
+    assert sorted(re.findall(r"^- `(\w+)`", gossip.attacks.__doc__, re.MULTILINE)) == sorted(names) != []
