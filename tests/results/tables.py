@@ -5,13 +5,14 @@ import re
 
 from tests.support.guides import ROOT
 
-FOLDERS = ROOT / "docs" / "results", ROOT / "docs" / "how-to"
+FOLDER = ROOT / "docs" / "results"
+GUIDES = {"planning": ROOT / "docs" / "how-to" / "planning.md"}  # other pages with measured tables
 
 
 def tables(page):
     """{section: rows of cells, the head first}. The section of a generated table is its name."""
     found, section = {}, ""
-    file = next(file for folder in FOLDERS for file in folder.glob(f"{page}.md"))
+    file = GUIDES.get(page, FOLDER / f"{page}.md")
     for line in file.read_text(encoding="utf-8").splitlines():
         if heading := re.match(r"#+ (.*)|<!-- table: (\w+)", line):
             section = heading[1] or heading[2]

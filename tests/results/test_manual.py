@@ -9,12 +9,12 @@ from tests.support.outside import require
 # Real seconds and memory, which `make bench` measures.
 NOT_SIMULATED = {"race", "performance"}
 # Tables without results of their own.
+PAGES = {*(file.stem for file in tables.FOLDER.glob("*.md")), *tables.GUIDES}
 NOT_RESULTS = {
     ("benchmark", "Protocol"),
     ("benchmark", "benchmark_sgd"),  # generated from the stored scores of other tables
-    ("papers", "The experiments of CHOCO-SGD"),
     ("published", "Published results"),
-    ("published", "The scripts behind this manual"),
+    ("planning", "Plan the fastest setup"),
 }
 HEADS = {"bits per parameter", "γ"}  # rows of settings
 
@@ -35,7 +35,7 @@ def test_documented_table_row_matches_computed_result(row, tmp_path, monkeypatch
     assert not manual.differences(row)
 
 
-@pytest.mark.parametrize("page", sorted({file.stem for file in tables.FOLDER.glob("*.md")} - NOT_SIMULATED))
+@pytest.mark.parametrize("page", sorted(PAGES - NOT_SIMULATED))
 def test_every_table_row_has_a_check_and_every_table_a_quick_one(page):
     for section, (_, *printed) in tables.tables(page).items():
         if (page, section) not in NOT_RESULTS:
