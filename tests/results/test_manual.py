@@ -6,10 +6,10 @@ from experiments.studies.published import beer
 from tests.results import manual, tables
 from tests.support.outside import require
 
+PAGES = {*(file.stem for file in tables.FOLDER.glob("*.md")), *tables.GUIDES}
 # Real seconds and memory, which `make bench` measures.
 NOT_SIMULATED = {"race", "performance"}
 # Tables without results of their own.
-PAGES = {*(file.stem for file in tables.FOLDER.glob("*.md")), *tables.GUIDES}
 NOT_RESULTS = {
     ("benchmark", "Protocol"),
     ("benchmark", "benchmark_sgd"),  # generated from the stored scores of other tables
