@@ -9,6 +9,7 @@ from statistics import fmean
 import torch
 
 from experiments.data.protocols import model_of
+from experiments.record.evaluation.keys import AXES
 from experiments.record.provenance.settings import encode
 from experiments.record.tracking.wandb_parts import read_rows
 from experiments.runners.building import task_of
@@ -108,7 +109,7 @@ def export(overrides, rng):
 
 
 def compare(overrides, rng):
-    """The table of `compare` has the means of the last evaluations."""
+    """The table of `compare` has the means of the last evaluations, and the mean curve ends there."""
     folder = "sweep" if Path("sweep").exists() else "base"
     finals = [read_lines(file)[-1] for file in Path(folder).rglob("metrics.jsonl")]
     keys = [key for key in finals[0] if key.startswith(("eval/average/", "eval/worst/", "consensus/"))]
@@ -117,6 +118,37 @@ def compare(overrides, rng):
     assert_same(str(len(finals)), row["runs"], "runs in the row")
     for key in [*keys, "megabytes"]:
         assert_same(fmean(float(final[key]) for final in finals), float(row[key]), key, 1e-9)
+    run("compare", folder, "out=curve.csv", "x=megabytes", f"y={keys[0]}", f"plot={keys[0]}")
+    *_, last = csv.DictReader(Path("curve.csv").read_text().splitlines())
+    assert_same(
+        [float(row["megabytes"]), float(row[keys[0]])], [float(last["x"]), float(last["y"])], "curve's end", 1e-9
+    )
+
+
+def axes(overrides, rng):
+    """No axis of the record runs backwards. Means over the workers may fall when one of them dies."""
+    _assert_ascending("base")
+
+
+def _assert_ascending(folder):
+    rows = read_lines(f"{folder}/metrics.jsonl")[1:]
+    for axis in ("round", "seconds", "simulated") if _read_config()["faults"] else AXES:
+        values = [row[axis] for row in rows if axis in row]
+        assert values == sorted(values), f"{axis} runs backwards: {values}"
+
+
+def extend(overrides, rng):
+    """A finished run that gets more rounds has the unbroken run's rows, except perhaps at its former end."""
+    stored = _read_config()
+    if stored["scheduler"] or any(stored.get(key) for key in ("budget", "epochs", "tokens", "keep_best")):
+        raise Skipped("the length is not just a number of rounds")
+    end = rng.randrange(2, _count_rounds() - 1)
+    overrides = [*overrides, f"evaluate_every={stored['evaluate_every']}", f"checkpoint_every={end}"]
+    train("short", *overrides, f"rounds={end}", may_skip=True)
+    train("extended", *overrides, "resume=short")
+    _assert_ascending("extended")
+    base, extended = ([row for row in read_result(f)["history"] if row["round"] != end] for f in ("base", "extended"))
+    assert_same(base, extended, f"extended at {end}:", _find_tolerance(overrides))
 
 
 def wandb(overrides, rng):
@@ -153,4 +185,15 @@ def processes(overrides, rng):
 
 
 # The share of the commands for which each relation is checked.
-CHANCES = {resume: 1, observers: 1, sweep: 0.4, config: 0.6, export: 1, compare: 1, wandb: 0.15, processes: 0.15}
+CHANCES = {
+    axes: 1,
+    extend: 0.5,
+    resume: 1,
+    observers: 1,
+    sweep: 0.4,
+    config: 0.6,
+    export: 1,
+    compare: 1,
+    wandb: 0.15,
+    processes: 0.15,
+}

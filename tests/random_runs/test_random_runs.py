@@ -20,7 +20,7 @@ def test_each_option_is_drawn_or_left_out_with_a_reason():
 
 @pytest.mark.integration
 def test_relations_hold_for_ten_random_commands():
-    relations = ["resume", "observers", "sweep", "config", "export", "compare", "wandb", "processes"]
+    relations = ["axes", "extend", "resume", "observers", "sweep", "config", "export", "compare", "wandb", "processes"]
     command = [sys.executable, "-m", "tests.random_runs", "51", "61"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -1,0 +1,149 @@
+"""The laws of a record, for the three main methods with a straggler, random step times and three seeds.
+
+Every expected value is computed here, from the lines of the records. The law of W&B's history is tested with the tracking.
+"""
+
+from itertools import pairwise
+from statistics import fmean
+
+import pytest
+
+from experiments import train
+from experiments.compare import compare
+from experiments.config.options import make_config
+from experiments.record import records
+from tests.support.folders import read_lines
+from tests.support.pace import Pace, live_workers_in_step
+
+pytestmark = pytest.mark.integration
+
+METHODS = {
+    "dpsgd": "algorithm=dpsgd",
+    "choco": "algorithm=choco compressor=sign algorithm.gamma=0.3",
+    "adpsgd": "algorithm=adpsgd",
+    "live": "algorithm=adpsgd clock=live",
+}
+COMMON = "task=quadratic n=4 optimizer.lr=0.05 optimizer.weight_decay=0.01 track=off progress=false evaluate_every=5"
+SLOW = "cost=stragglers cost.work.work._target_=gossip.work.LogNormal +cost.work.work.seed=${seed}"
+AXES = ("round", "steps", "samples", "bits", "megabytes", "seconds", "simulated")
+LOSS = "eval/average/suboptimality"
+
+
+def record(folder, words):
+    train.run(make_config(f"{COMMON} {words}".split()), folder)
+    return read_lines(folder / "metrics.jsonl")[1:]
+
+
+def assert_ascending(rows):
+    for axis in AXES:
+        values = [row[axis] for row in rows if axis in row]
+        assert values == sorted(values), axis
+    assert all(first["round"] < second["round"] for first, second in pairwise(rows))
+
+
+def without_seconds(rows):
+    return [row | {"seconds": 0} for row in rows]
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_mean_curve_under_a_budget_has_the_shared_evaluations_and_ends_at_the_cell(tmp_path, method):
+    words = f"{METHODS[method]} {SLOW} scheduler=cosine budget=simulated:{1 if 'adpsgd' in METHODS[method] else 2}"
+    seeds = [record(tmp_path / str(seed), f"{words} seed={seed}") for seed in range(3)]
+    assert len({rows[-1]["round"] for rows in seeds}) > 1
+    shared = min(len(rows) for rows in seeds) - 1
+    points = [*zip(*(rows[:shared] for rows in seeds)), [rows[-1] for rows in seeds]]
+    if len({rows[shared]["round"] for rows in seeds}) == 1:  # the shortest run has ended at a regular evaluation
+        points.insert(-1, [rows[shared] for rows in seeds])
+    assert_curve(tmp_path, seeds, points)
+
+
+def test_mean_curve_has_every_evaluation_by_time(tmp_path):
+    words = f"algorithm=adpsgd {SLOW} scheduler=cosine rounds=40 clock.every_seconds=0.1"
+    seeds = [record(tmp_path / str(seed), f"{words} seed={seed}") for seed in range(3)]
+    points = [*zip(*(rows[:-1] for rows in seeds)), [rows[-1] for rows in seeds]]
+    assert len(points) > 4
+    assert any(len({row["round"] for row in point}) > 1 for point in points)
+    assert_curve(tmp_path, seeds, points)
+
+
+def assert_curve(folder, seeds, points):
+    for rows in seeds:
+        assert_ascending(rows)
+    axes = ["round", "simulated", "megabytes"]
+    result = compare(folder, x=axes, y=LOSS, figure=False)
+    (row,), (curves,) = result.rows, result.curves.values()
+    for axis in axes:
+        curve = curves[axis, LOSS]
+        assert curve.x == pytest.approx([fmean(each[axis] for each in point) for point in points])
+        assert curve.y == pytest.approx([fmean(each[LOSS] for each in point) for point in points])
+        assert curve.x == sorted(curve.x)
+        assert (curve.x[-1], curve.y[-1]) == pytest.approx((row[axis].mean, row[LOSS].mean))
+
+
+@pytest.mark.parametrize(
+    ("method", "more", "closes"),
+    [
+        ("dpsgd", "", False),
+        ("adpsgd", "", False),
+        ("dpsgd", "final_average=timed", True),
+        ("choco", "final_average=true", True),
+        ("live", "", True),
+        ("live", "clock.consensus=0", True),  # it completes the exchanges in flight
+    ],
+)
+def test_extended_run_has_the_unbroken_rows_and_no_closing_row(tmp_path, method, more, closes):
+    words = f"{METHODS[method]} {more} {SLOW} scheduler=inverse_sqrt checkpoint_every=5"
+    whole = record(tmp_path / "whole", f"{words} rounds=20")
+    short = record(tmp_path / "short", f"{words} rounds=10")
+    extended = record(tmp_path / "extended", f"{words} rounds=20 resume={tmp_path / 'short'}")
+    assert_ascending(extended)
+    assert without_seconds(extended) == without_seconds(row for row in whole if not (closes and row["round"] == 10))
+    assert read_lines(tmp_path / "short" / "metrics.jsonl")[1:] == short
+
+
+LINEAR = """
+import torch, gossip
+
+def linear(n):
+    return gossip.Problem(lambda x, i: -x.sum(), n, torch.zeros(1, dtype=torch.float64))
+"""
+
+
+@pytest.mark.parametrize("method", ["algorithm=adpsgd", "algorithm=choco compressor=identity clock=live"])
+def test_models_of_a_real_straggler_are_from_the_round_of_their_point(tmp_path, method):
+    """Every step adds 1 to a model, so the mean of the models counts the rounds. One slow step spans five evaluations."""
+    (tmp_path / "line.py").write_text(LINEAR)
+    words = f"{method} task={tmp_path}/line.py:linear n=3 optimizer.lr=1 optimizer.weight_decay=0 launch=workers launch.threads=1"
+    with live_workers_in_step(Pace([40, 1, 1])):
+        rows = record(tmp_path / "run", f"{words} rounds=60 clock.consensus=0")
+    assert [row["round"] for row in rows] == list(range(0, 61, 5))
+    assert_ascending(rows)
+    for row in rows[:-1]:  # at the end, all wait for the last step of the straggler
+        assert -row["eval/average/loss"] == pytest.approx(row["round"], abs=1.5)
+        assert -row["eval/best/loss"] < row["round"] + 5
+
+
+@pytest.mark.parametrize("method", ["dpsgd", "choco"])
+@pytest.mark.parametrize("launch", ["launch=workers", "launch=blocks launch.processes=2"])
+def test_real_synchronous_workers_wait_for_the_slowest_pace(tmp_path, method, launch):
+    words = f"{METHODS[method]} {launch} launch.threads=1 n=3 rounds=5 local_steps=2 evaluate_every=1 dtype=float64"
+    paced = record(tmp_path / "paced", f"{words} ++clock.pace=[0,0,0.1]")
+    for row in paced[1:]:  # rank 0 of the blocks may begin its round a little later than the straggler
+        assert row["seconds"] >= 0.2 * (row["round"] - 0.5)
+    plain = record(tmp_path / "plain", f"{words} launch=here".replace("launch.processes=2", ""))
+    assert [row[LOSS] for row in paced] == pytest.approx([row[LOSS] for row in plain], rel=1e-12)
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("option", ["clock.pace=[0,1,0,0]", "clock.reweight=true", "clock.every_seconds=0.03"])
+def test_option_of_a_clock_has_an_effect_or_a_note_or_is_refused(tmp_path, method, option):
+    words = f"{METHODS[method]} {SLOW} rounds=10"
+    plain = record(tmp_path / "plain", words)
+    try:
+        changed = record(tmp_path / "changed", f"{words} ++{option}")
+    except ValueError as error:
+        assert option.partition("=")[0].removeprefix("clock.") in str(error)
+        return
+    notes = [note.text for note in records.read(tmp_path / "changed").notes]
+    is_noted = any(f"{option.partition('=')[0]}=… has no effect" in note for note in notes)
+    assert is_noted == (without_seconds(changed) == without_seconds(plain))
