@@ -139,11 +139,18 @@ def test_real_synchronous_workers_wait_for_the_slowest_pace(tmp_path, method, la
 def test_option_of_a_clock_has_an_effect_or_a_note_or_is_refused(tmp_path, method, option):
     words = f"{METHODS[method]} {SLOW} rounds=10"
     plain = record(tmp_path / "plain", words)
-    try:
-        changed = record(tmp_path / "changed", f"{words} ++{option}")
-    except ValueError as error:
-        assert option.partition("=")[0].removeprefix("clock.") in str(error)
+    if method == "adpsgd" and option.startswith("clock.pace"):
+        with pytest.raises(ValueError, match="pace"):
+            record(tmp_path / "changed", f"{words} ++{option}")
         return
+    changed = record(tmp_path / "changed", f"{words} ++{option}")
     notes = [note.text for note in records.read(tmp_path / "changed").notes]
     is_noted = any(f"{option.partition('=')[0]}=… has no effect" in note for note in notes)
     assert is_noted == (without_seconds(changed) == without_seconds(plain))
+
+
+def test_setup_lists_a_pace_once_for_all_rows(tmp_path):
+    for method in ("dpsgd", "adpsgd"):
+        record(tmp_path / method, f"algorithm={method} launch=workers n=2 rounds=2 ++clock.pace=[0.02,0.01]")
+    lines = str(compare(tmp_path, figure=False)).splitlines()
+    assert [line.partition(":")[0] for line in lines if "pace [0.02, 0.01]" in line] == ["setup"]

@@ -1,0 +1,37 @@
+"""Finds the runs that count as done although they may have crashed, because nobody has confirmed their end."""
+
+from collections.abc import Sequence
+
+from experiments.comparison.note import Note
+from experiments.comparison.selection import labels
+from experiments.comparison.stats.significance import join_labels
+from experiments.record.records import UNCONFIRMED, Run
+
+_LIVE_OVERSHOOT = 0.1  # the share by which equal live runs may differ in length, as workers learn of the end late
+
+
+def describe_unconfirmed(runs: Sequence[Run], others: Sequence[Run] = ()) -> list[Note]:
+    """Return a note on the `runs` whose end is unconfirmed, and that have fewer steps than one of them or of `others`."""
+    unconfirmed = [run for run in runs if run.status.get(UNCONFIRMED)]
+    if not unconfirmed:
+        return []
+    longest = max([*runs, *others], key=_count_steps)
+    short = [run for run in unconfirmed if _is_shorter(run, longest)]
+    if not short:
+        return []
+    fact = (
+        f"{len(short)} of {len(runs)} runs may have crashed, with an unconfirmed end and fewer steps than the longest"
+    )
+    folders = join_labels([f"{run.folder} (step {_count_steps(run)} of {_count_steps(longest)})" for run in short])
+    return [Note(fact, f"Check {folders}. Open the Recorder by `with`, so that it records how the run ends")]
+
+
+def _count_steps(run: Run) -> int:
+    local_steps = run.config.get("local_steps")
+    return round(run.status["done"] * (local_steps if type(local_steps) is int else 1))
+
+
+def _is_shorter(run: Run, longest: Run) -> bool:
+    has_live_run = "live" in (labels.get(run.config, "clock.kind"), labels.get(longest.config, "clock.kind"))
+    tolerance = _LIVE_OVERSHOOT if has_live_run and run.columns.count >= longest.columns.count else 0
+    return _count_steps(run) < (1 - tolerance) * _count_steps(longest)

@@ -1,0 +1,126 @@
+"""Which evaluation a cell or a point of a mean curve reads, and what the notes say of it."""
+
+import re
+
+import pytest
+
+from experiments.compare import compare
+from experiments.record import records, writing
+from tests.support.comparisons import ACCURACY, config
+
+COMMAND = {"launch": {"kind": "here"}}
+OWN_LOOP = {"clock": {"kind": "lockstep"}}
+OWN_LIVE_LOOP = {"clock": {"kind": "live"}}
+
+
+def write(root, rows, more=COMMAND, seed=0, algorithm="DPSGD", status="done", **in_status):
+    folder = root / f"{algorithm}-{seed}"
+    record = writing.Writer(folder, writing.make_header(config(seed, algorithm) | more), planned=rows[-1]["round"])
+    for row in rows:
+        record.log(row)
+    record.finish(status)
+    if in_status:
+        writing.write_status(folder, records.read(folder).status | in_status)
+
+
+def rising(count, **axes):
+    """An evaluation every ten rounds, with an accuracy of a tenth of its index. Each axis grows by its given step."""
+    return [{"round": 10 * k, ACCURACY: k / 10} | {axis: k * step for axis, step in axes.items()} for k in range(count)]
+
+
+def read_metric(result):
+    (row,) = result.rows
+    return next(cell.mean for key, cell in row.items() if key.startswith(ACCURACY))
+
+
+def test_evaluation_on_the_budget_counts_despite_rounding(tmp_path):
+    write(tmp_path, rising(6, simulated=0.1))
+    assert 3 * 0.1 > 0.3
+    assert read_metric(compare(tmp_path, at="simulated:0.3", figure=False)) == 0.3
+
+
+def test_run_of_whole_rounds_ends_within_its_own_epochs(tmp_path):
+    write(tmp_path, rising(6, epoch=2.004), COMMAND | {"epochs": 10})
+    result = compare(tmp_path, at="epoch:10", figure=False)
+    assert read_metric(result) == 0.5
+    assert "cuts off" not in str(result)
+
+
+def test_target_that_is_reached_after_the_budget_is_explained_in_every_format(tmp_path):
+    write(tmp_path, rising(6))
+    late = compare(tmp_path, at="round:20", target=0.4, figure=False)
+    for text in (str(late), late.table("latex"), late.table("markdown")):
+        assert "counts only within the budget of 20 round" in text
+    assert "only within the budget" not in str(compare(tmp_path, at="round:20", target=0.9, figure=False))
+
+
+def test_diverged_row_is_said_to_be_read_within_the_budget(tmp_path):
+    write(tmp_path, rising(6), status="diverged")
+    write(tmp_path, rising(6), algorithm="Choco")
+    assert "at its last evaluation within the budget" in str(compare(tmp_path, at="round:20", figure=False))
+
+
+@pytest.mark.parametrize(("launch", "is_simulation"), [("here", True), ("workers", False), ("blocks", False)])
+def test_only_the_wall_time_of_a_simulation_gets_a_note_and_loses_its_marks(tmp_path, launch, is_simulation):
+    for algorithm, step in (("DPSGD", 1.0), ("Choco", 2.0)):
+        for seed in range(3):
+            more = {"launch": {"kind": launch}, "cost": {"_target_": "gossip.Cost"}}
+            write(tmp_path, rising(4, seconds=step + seed / 100, simulated=3 - step), more, seed, algorithm)
+    assert ("that the simulation took" in str(compare(tmp_path, x="seconds", figure=False))) == is_simulation
+    both = compare(tmp_path, x="simulated,seconds", figure=False)
+    assert ("is not ranked" in str(both)) == is_simulation
+    seconds = next(line for line in both.table("latex").splitlines() if line.startswith("DPSGD")).split("&")[-1]
+    assert ("bf" in seconds) != is_simulation
+
+
+def test_cells_of_an_own_loop_hold_the_last_logged_values(tmp_path):
+    write(tmp_path, [*rising(4, epoch=1), {"round": 35, "train/loss": 1.0}], OWN_LOOP)
+    result = compare(tmp_path, x="epoch", figure=False)
+    assert (read_metric(result), result.rows[0]["epoch"].mean) == (0.3, 3)
+
+
+@pytest.mark.parametrize("logs_epochs", [True, False])
+def test_live_loops_are_paired_although_their_rounds_differ(tmp_path, logs_epochs):
+    for seed, count in enumerate((4, 5, 6)):
+        rows = rising(count, epoch=1) if logs_epochs else rising(count)
+        write(tmp_path, [row | {"round": row["round"] + seed} for row in rows], OWN_LIVE_LOOP, seed)
+    result = compare(tmp_path, figure=False)
+    (curves,) = result.curves.values()
+    assert curves["round", ACCURACY].x == [1, 11, 21, 31, 41]
+    assert curves["round", ACCURACY].y == pytest.approx([0, 0.1, 0.2, 0.3, read_metric(result)])
+
+
+@pytest.mark.parametrize("options", [{"at": "round:25"}, {"target": 0.15}, {"y": "train/loss"}])
+@pytest.mark.parametrize("more", [COMMAND, OWN_LOOP])
+def test_only_runs_of_the_command_are_advised_its_options(tmp_path, options, more):
+    rows = [row | {"train/loss": 1.0, "train/lr": 1 / (1 + row["round"])} for row in rising(6)]
+    for algorithm in ("DPSGD", "Choco"):
+        write(tmp_path, rows, more, algorithm=algorithm)
+    notes = "\n".join(compare(tmp_path, figure=False, **options).notes)
+    assert bool(re.search(r"evaluate_\w+|rounds=|budget=", notes)) == (more is COMMAND)
+
+
+def test_constant_rate_of_an_own_loop_is_not_called_a_schedule(tmp_path):
+    write(tmp_path, [row | {"train/lr": 0.1} for row in rising(6)], OWN_LOOP)
+    assert "mid-schedule" not in str(compare(tmp_path, at="round:20", figure=False))
+
+
+def test_default_metric_is_one_that_the_user_has_logged(tmp_path):
+    write(tmp_path, [{"round": k, "train/lr": 0.1, "val_accuracy": k / 10} for k in range(3)], OWN_LOOP)
+    assert "val_accuracy" in compare(tmp_path, figure=False).rows[0]
+
+
+@pytest.mark.parametrize(
+    ("count", "is_unconfirmed", "is_doubted"), [(4, True, True), (6, True, False), (4, False, False)]
+)
+def test_only_a_short_run_with_an_unconfirmed_end_is_doubted(tmp_path, count, is_unconfirmed, is_doubted):
+    write(tmp_path, rising(6), OWN_LOOP)
+    write(tmp_path, rising(count), OWN_LOOP, seed=1, unconfirmed=is_unconfirmed)
+    result = compare(tmp_path, figure=False)
+    assert ("1 of 2 runs may have crashed" in str(result)) == is_doubted
+    assert ("may have crashed" in result.table("latex")) == is_doubted
+
+
+def test_heading_keeps_a_metric_with_a_space_in_one_piece(tmp_path):
+    write(tmp_path, [{"round": k, "eval/average/test error": 1.0} for k in range(3)], OWN_LOOP)
+    assert "test error of the averaged model" in compare(tmp_path, figure=False).table("latex")
