@@ -102,4 +102,6 @@ class Objective:
         size = float(terms.abs().nan_to_num(0, 0).max())
         self._largest_term = max(self._largest_term, size)
         tolerance = 1e-4 * size + 10 * torch.finfo(terms.dtype).eps * self._largest_term
+        if float((found - expected).abs().max()) <= tolerance:  # the usual case, and faster than allclose
+            return True
         return torch.allclose(found, expected, atol=tolerance, equal_nan=True)

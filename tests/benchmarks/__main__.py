@@ -28,6 +28,7 @@ GROUPS = (
     "compiled_rounds",
     "compress",
     "cost",
+    "curves",
     "device",
     "elastic",
     "engine",
