@@ -4,16 +4,20 @@ import itertools
 import os
 import re
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments._overrides import read_key, strip_plus
+from experiments.config.cli.command_line import _translate
+from experiments.config.sweeps.stored_precedence import find_rules
+from experiments.config.validation.schema import CONF
 from experiments.record.provenance.roles import OF_THE_SEARCH
 from experiments.record.provenance.search_origin import Search
 from experiments.record.provenance.settings import format_override
+from experiments.record.records import read_sweep_definition
 from experiments.tuning.halving import Trial, words
 
 FIGURE = "tuned.png"
@@ -36,6 +40,7 @@ class Recipes:
         self.notes: list[str] = []
         self._files = {_name_file(name) for name in names}
         self._ignored = {*tuned, *OF_THE_SEARCH}
+        self._runs: dict[str, tuple[Path, list[Path]]] = {}  # method → the folder for its runs, and its outdated ones
 
     def write(self, name: str, best: Trial, search: Search) -> str:
         """Write the best trial's options to the method's file, and return the command that trains with it.
@@ -62,13 +67,34 @@ class Recipes:
         runs = path.stem
         if more := sorted(distinctive - set(name.split())):
             runs = _name_file(" ".join([name, *more]))[:_LONGEST_NAME]
-        return _format_command(path, self.folder / "runs" / runs)
+        used = []
+        for stem in _number(runs):
+            used.append(self.folder / "runs" / stem)
+            if not used[-1].exists():
+                break
+        current = next(folder for folder in used if not _has_other_options(folder, path))
+        self._runs[name] = current, [folder for folder in used[:-1] if folder != current]
+        return _format_command(path, current)
+
+    def list_current_runs(self, names: Collection[str]) -> list[str]:
+        """Return the folders to compare: that of all runs, unless some have trained a former recipe of these methods."""
+        written = [runs for name, runs in self._runs.items() if name in names]
+        current = {folder for folder, _ in written}
+        outdated = {folder for _, folders in written for folder in folders} - current
+        if not outdated:
+            return [f"{self.folder}/runs"]
+        self.notes.append(
+            f"the commands leave out the runs of former recipes, in {', '.join(sorted(map(str, outdated)))}"
+        )
+        others = {folder for folder in self.folder.glob("runs/*/") if not folder.is_symlink()}
+        return sorted(map(str, current | others - outdated))
 
     def _move_aside(self, path: Path, distinctive: Sequence[str]) -> None:
         """Rename the recipe of another method after the options that distinguish it. Its figure moves with it."""
         stem = _name_file(" ".join(distinctive))[:_LONGEST_NAME] or f"{path.stem}-earlier"
-        stems = itertools.chain([stem], (f"{stem}-{number}" for number in itertools.count(2)))
-        stem = next(each for each in stems if each not in self._files and not (self.folder / f"{each}.yaml").exists())
+        stem = next(
+            each for each in _number(stem) if each not in self._files and not (self.folder / f"{each}.yaml").exists()
+        )
         kept = path.rename(self.folder / f"{stem}.yaml")
         if (self.folder / FIGURE).exists():
             (self.folder / FIGURE).replace(self.folder / f"tuned-{stem}.png")
@@ -91,6 +117,23 @@ class Recipes:
 
 def _name_file(name: str) -> str:
     return re.sub(r"[^\w.-]+", "-", name)
+
+
+def _number(stem: str) -> Iterator[str]:
+    """Yield stem, stem-2, stem-3, …"""
+    return itertools.chain([stem], (f"{stem}-{number}" for number in itertools.count(2)))
+
+
+def _has_other_options(runs: Path, recipe: Path) -> bool:
+    """Return whether the folder holds a sweep that lacks an option of the recipe."""
+    try:
+        if not runs.is_dir() or not (trained := read_sweep_definition(runs).get("overrides")):
+            return False
+        options = _translate([f"recipe={recipe}"], CONF, find_rules(runs), check_keys=False).overrides
+    except (OSError, ValueError):  # train reports a damaged file
+        return False
+    needed = {strip_plus(option) for option in options if not read_key(option).startswith("hydra")}
+    return not needed <= set(map(strip_plus, trained))
 
 
 def _format_command(recipe: Path, runs: Path) -> str:
