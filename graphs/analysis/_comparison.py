@@ -38,8 +38,9 @@ def compare(graphs: Iterable[Any] | Mapping[str, Any], weights: str | None = Non
     """Return a DataFrame with a row of properties for each graph, schedule or mixing matrix. This needs pandas.
 
     The columns are those of `gossip-sgd graphs compare`. The first is "gap", 1 − |λ₂|. If a schedule changes its matrix, that is
-    1 − `contraction`. A dict names the rows, and equal names are numbered. `weights` names the rule for the graphs, such as
-    "fdla". By default, a graph's own weights are used if they can mix.
+    1 − `contraction`. For most random schedules it is only a lower bound, which the column "gap is" then says. A dict names the
+    rows, and equal names are numbered. `weights` names the rule for the graphs, such as "fdla". By default, a graph's own weights
+    are used if they can mix.
 
     >>> from graphs import ring, torus
     >>> compare([ring(16), torus(4, 4)])["gap"].round(3).to_dict()
@@ -65,7 +66,8 @@ def compare(graphs: Iterable[Any] | Mapping[str, Any], weights: str | None = Non
             name = f"{first} ({count})"
         rows[name] = sheet(graph if isinstance(graph, Topology) else as_schedule(graph), weights)
     # pandas prints a wide table without its middle columns.
-    columns = dict.fromkeys(["gap", *(key for row in rows.values() for key in row)])
+    keys = [key for row in rows.values() for key in row]
+    columns = dict.fromkeys(["gap", *(key for key in keys if key == "gap is"), *keys])
     return pandas.DataFrame(list(rows.values()), index=list(rows), columns=list(columns))
 
 
@@ -117,6 +119,8 @@ def sheet(graph: Topology | Schedule, rule: str | None = None) -> dict[str, Any]
     row["symmetric"] = schedule.symmetric
     row["contraction a round"] = contraction(schedule)
     row["gap"] = 1 - row["contraction a round"]
+    if schedule.period is None and not needs_push_sum(schedule):
+        row["gap is"] = "a lower bound"
     W = schedule(0) if schedule.period == 1 else None
     if W is not None:
         row["gap"] = gap(W)

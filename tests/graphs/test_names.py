@@ -95,6 +95,15 @@ def test_compare_has_a_row_for_each_graph_and_prints_the_gap():
     assert fastest["gap"].to_dict() == {"mine": pytest.approx(1 - np.cos(np.pi / 4), abs=1e-3)}
 
 
+def test_compare_marks_the_gap_of_a_random_schedule_as_a_bound():
+    pytest.importorskip("pandas")
+    ring = graphs.ring(8)
+    table = graphs.compare([ring, graphs.one_peer_exponential(8), graphs.matchings(ring), graphs.pairwise(ring)])
+    assert list(table.columns[:2]) == ["gap", "gap is"]
+    assert list(table["gap is"].fillna("")) == ["", "", "a lower bound", "a lower bound"]
+    assert "gap is" not in graphs.compare([ring])
+
+
 @pytest.mark.parametrize(
     ("call", "hint"),
     [
