@@ -186,20 +186,21 @@ class Grid:
     def _collect_final_values(self, columns: Mapping[float, Rows], method: str, metric: str) -> Curve:
         """Return a curve of a method's final metric, with its interval, over the values of the config key on the x-axis."""
         line = Curve([], [], [], [])
-        at = self.measures.at
-        last = self.measures.last
         for x, column in columns.items():
-            row = column.by_group[method]
-            if metric in row:
-                stat = row[metric]
-            else:
-                runs = column.members[row["label"]]
-                values = [curves.final_value(run, metric, curves.end(run, at), last) for run in runs]
-                stat = Stat.over(values, self.interval, column.seeds[row["label"]])
+            stat = self.summarize_cell(column, method, metric)
             low, high = stat.interval or (stat.mean - stat.error, stat.mean + stat.error)
             for part, value in zip(line, (x, stat.mean, low, high)):
                 part.append(value if math.isfinite(value) else math.nan)
         return line
+
+    def summarize_cell(self, column: Rows, method: str, metric: str) -> Stat:
+        """Return the statistics of a method's final metric in one of the columns."""
+        row = column.by_group[method]
+        if metric in row:
+            return row[metric]
+        runs = column.members[row["label"]]
+        values = [curves.final_value(run, metric, curves.end(run, self.at), self.measures.last) for run in runs]
+        return Stat.over(values, self.interval, column.seeds[row["label"]])
 
 
 def make_grid(

@@ -102,3 +102,9 @@ def test_the_code_of_named_models_is_no_further_difference(models, monkeypatch):
     runs = experiments.sweep(train=DATA, test=DATA, over={"model": dict(zip("AB", models))}, n=2, **QUIET)
     notes = experiments.compare(runs, by="algorithm", columns="model", figure=False).notes
     assert not [note for note in notes if "also differ" in note]
+
+
+def test_the_table_says_over_how_many_seeds_its_error_is(runs):
+    pooled = experiments.compare(runs, pool="optimizer.lr", figure=False).table()
+    assert "mean ± standard error over 3 seeds, each the mean of its runs" in pooled
+    assert "mean ± standard error" in experiments.compare(runs, figure=False).table().splitlines()
