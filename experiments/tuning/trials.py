@@ -206,6 +206,7 @@ class Trials:
     def _explain_corrections(self, key: TrialKey, since: int) -> str:
         """Name the corrections after a revision that affect a trial, or return "" if there are none."""
         corrections = [each for config in key.configs for each in _find_possible_corrections(config, since)]
+        corrections = [each for each in corrections if each.metric is None or each.metric in key.arguments]
         if any(each.trait for each in corrections):
             traits = self._find_traits(key)
             corrections = [each for each in corrections if not each.spares(traits)]

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+import experiments
+import gossip
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.jobs.job import run
@@ -244,3 +246,47 @@ def test_only_mixed_buffers_with_a_server_have_corrected_traffic():
     assert not is_corrected("algorithm=scaffold buffers=mix task.model.norm=group")
     assert not is_corrected("algorithm=scaffold task.model.norm=batch")
     assert not is_corrected("buffers=mix task.model.norm=batch")
+
+
+COMPRESSED = ["task=quadratic", "algorithm=diloco", "compressor=topk", "compressor.ratio=0.5", *QUIET]
+
+
+def test_corrected_report_keeps_the_identity_that_0_18_0_has_stored():
+    config = {"algorithm": {"_target_": "gossip.DiLoCo", "compressor": {"_target_": "gossip.TopK", "ratio": 0.5}}}
+    assert compute_identity(config) == compute_identity(config, Origin({}, [13])) == "a8425f1a2cdd51c8711d2ff5"
+
+
+@pytest.mark.integration
+def test_corrected_report_splits_no_row_and_mixes_no_methods(monkeypatch):
+    def train(**options):
+        algorithm = gossip.DiLoCo(compressor=gossip.TopK(0.5))
+        return experiments.run(
+            task="quadratic", algorithm=algorithm, n=3, progress=False, checkpoint_every=2, **options
+        )
+
+    with monkeypatch.context() as patch:
+        patch.setattr("experiments.record.provenance.identity.REVISION", 12)
+        earlier = train(folder="study", rounds=2)
+    train(folder="study", rounds=2, seed=1)
+    result = compare("study", figure=False)
+    assert [row["runs"] for row in result.rows] == [2]
+    assert "corrected" not in " ".join(result.notes)
+    assert "earlier runs have wrong values" in " ".join(compare("study", y="train/compression", figure=False).notes)
+    resumed = train(folder="longer", rounds=4, resume=earlier.folder)  # a Path
+    assert resumed["round"] == 4
+    assert "two methods" not in (resumed.folder / "run.json").read_text()
+
+
+@pytest.mark.parametrize(("metric", "count"), [("eval/average/loss", 1), ("train/compression", 2)])
+def test_corrected_report_repeats_only_the_trials_that_measure_it(metric, count, monkeypatch):
+    ran = []
+
+    def search():
+        tuner = Tuner(Path("trials.jsonl"), metric, run=lambda jobs: ran.extend(jobs) or [1.0] * len(jobs))
+        tuner.run_trials(COMPRESSED, [{"optimizer.lr": 0.1}], 2)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("experiments.tuning.trials.REVISION", 12)
+        search()
+    search()
+    assert len(ran) == count
