@@ -79,9 +79,12 @@ def _may_be_missing(override: str, choices: dict[str, list[str]]) -> bool:
 def _mark_option(override: str, choices: dict[str, list[str]], sources: Sequence[str]) -> str:
     key = read_spelling(override)
     fixed = [*sources, *(f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1)]
+    owners = [key.partition(".")[0], "recipe", "study"]
+    if key.startswith("clock."):
+        owners += ["algorithm", "launch"]  # they choose the default clock
     swept = []
     for group, names in choices.items():
-        may_define_key = group[0] == "+" or group.partition("/")[0] in (key.partition(".")[0], "recipe", "study")
+        may_define_key = group[0] == "+" or group.partition("/")[0] in owners
         if len(names) > 1 and may_define_key:
             swept.append([f"{group}={name}" for name in names])
     try:
