@@ -4,6 +4,7 @@ import dataclasses
 import weakref
 from typing import Any, NamedTuple, TypeVar
 
+import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -12,6 +13,7 @@ from graphs import Incompatible
 
 A = TypeVar("A")
 _usages = WeakIdKeyDictionary()
+MISSED = 2**31  # what a local step that a worker has missed adds to the magnitude of `state.steps`
 
 
 class MethodBase:
@@ -55,6 +57,19 @@ def on_network(algorithm: Any, grad: Any, net: Network, round: int, rows: slice 
     return GradientOnNetwork(grad, net, rows)
 
 
+def count_missed_steps(algorithm: Any, state: Any, count: int | Tensor) -> None:
+    """Note that a `Method`'s workers have left out local steps that others may have taken, so that their shared draws agree."""
+    if is_method(algorithm) and algorithm.steps_locally:
+        state.steps.add_(torch.where(state.steps > 0, MISSED, -MISSED) * count)
+
+
+def restart_shared_count(algorithm: Any, state: Any) -> None:
+    """Let a `Method`'s shared draws count from 1 after a round, for workers that do not know each other's numbers of steps."""
+    if is_method(algorithm) and algorithm.steps_locally and state.steps[0] > 0:
+        own = state.steps % MISSED
+        state.steps.copy_(own + (1 - own) % MISSED * MISSED)
+
+
 @dataclasses.dataclass
 class Usage:
     """What a method's formulas have read in one run. Each of the run's warnings is given once about this object.
@@ -68,7 +83,7 @@ class Usage:
         data: the task's `WorkerData`, from which trials take their placeholders, and `run.samples` its counts.
         generators: those of NumPy and Python that the formulas may draw from, once they have been looked for.
         has_failed_metrics: whether `metrics` has raised an error.
-        has_placeholders: whether the variables are made up until `start` has run, as it needs gradients, draws or messages.
+        placeholders: the variables that are made up until `start` has run, as they need gradients, draws or messages.
     """
 
     reads_rate: bool = False
@@ -79,7 +94,7 @@ class Usage:
     data: Any = None
     generators: list[Any] | None = None
     has_failed_metrics: bool = False
-    has_placeholders: bool = False
+    placeholders: frozenset[str] = frozenset()
 
 
 def get_usage(method: object) -> Usage:

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._method_hooks import is_method, on_network
+from gossip._method_hooks import count_missed_steps, is_method, on_network
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back
@@ -64,9 +64,9 @@ def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make
         else:
             ranges = list(_find_ranges(local_counts > step))
             _compute_rows(engine, [(rows, make_gradient(rows, first_steps[rows] + step)) for rows in ranges])
-    if is_method(
-        engine.algorithm
-    ):  # its round keeps the first `grad`, but needs the batch and the rate of the last step
+    count_missed_steps(engine.algorithm, engine.state, torch.from_numpy(counts.max() - local_counts))
+    # The round of a `Method` keeps the first `grad`, but needs the batch and the rate of the last step.
+    if is_method(engine.algorithm):
         last_steps += torch.from_numpy(local_counts - 1)
         engine.state.batch = engine.state.batch._replace(lr=engine.state.opt.lr)
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip._method_hooks import get_usage
+from gossip._method_hooks import MISSED, get_usage
 from gossip._utils.once import warn_once
 from gossip.network.network import Network
 from gossip.state.metrics import check_names
@@ -17,35 +17,42 @@ from gossip.state.optimizer import LocalOptimizer
 log = logging.getLogger("gossip")
 
 
-class _NotStarted(Exception):
-    """A metric has read a variable before `start` has given it its value."""
+class NotStarted(Exception):
+    """A value is needed that only the real `start` can give."""
 
 
-class _Placeholders:
-    def __getattr__(self, name: str) -> Tensor:
-        raise _NotStarted
+class _Placeholder(Tensor):
+    """A made-up value. Torch gives its class to every result, also to one that loses the NaN, such as a comparison."""
 
-    def __getitem__(self, index: int) -> Tensor:
-        raise _NotStarted
+    def item(self) -> Any:
+        return math.nan
 
-    def __len__(self) -> int:
-        raise _NotStarted
+    __float__ = __int__ = __bool__ = item  # the last two raise TypeError
+
+
+def fill_with_nan(answer: Any) -> Any:
+    """Return NaN in the shape of a tensor or of each in a tuple. Raise `NotStarted` for anything but floats."""
+    if isinstance(answer, tuple):
+        return tuple(map(fill_with_nan, answer))
+    if not (isinstance(answer, Tensor) and answer.is_floating_point()):
+        raise NotStarted
+    return answer * math.nan
 
 
 class _AllWorkers:
     """The `s` of `metrics`. Only the variables that it reads are gathered, as copies."""
 
-    def __init__(self, state: Any, net: Network, has_placeholders: bool) -> None:
+    def __init__(self, state: Any, net: Network, placeholders: frozenset[str]) -> None:
         self._rows = {"x": state.x, **state.variables._asdict()}
         self._net = net
-        self._has_placeholders = has_placeholders
+        self._placeholders = placeholders
         self._is_gathering = False
 
     def __getattr__(self, name: str) -> Tensor:
         if name not in self._rows:
             raise AttributeError(f"s.{name} is no variable. There are {', '.join(f's.{key}' for key in self._rows)}.")
-        if self._has_placeholders and name != "x":
-            raise _NotStarted
+        if name in self._placeholders:
+            raise NotStarted
         self._is_gathering = True
         rows = self._net.gather(self._rows[name])
         self._is_gathering = False
@@ -53,20 +60,34 @@ class _AllWorkers:
         return vars(self)[name]
 
 
-def _has_placeholders(method: Any, state: Any) -> bool:
-    return get_usage(method).has_placeholders and not state.steps.all()
+def _list_placeholders(method: Any, state: Any) -> frozenset[str]:
+    names = get_usage(method).placeholders
+    return names if names and not (state.steps % MISSED).all() else frozenset()
 
 
 def call_state_metrics(method: Any, state: Any) -> Any:
-    """Return the method's `state_metrics`, or no values if they need variables that `start` has yet to compute.
+    """Return the method's `state_metrics`, without the values that need variables that `start` has yet to compute.
 
-    Under `wrap` they are then NaN, as a loop may read their keys in every report.
+    Under `wrap` these are NaN, as a loop may read their keys in every report.
     """
-    shown = state._replace(variables=_Placeholders()) if _has_placeholders(method, state) else state
+    if not (names := _list_placeholders(method, state)):
+        return method.state_metrics(state)
+    is_simulated = isinstance(state.opt, LocalOptimizer)
+    marked = {}
+    for name in names:
+        rows = getattr(state.variables, name)
+        marked[name] = (rows * math.nan if rows.is_floating_point() else rows).as_subclass(_Placeholder)
     try:
-        return method.state_metrics(shown)
-    except _NotStarted:
-        return {} if isinstance(state.opt, LocalOptimizer) else dict.fromkeys(method.state_metrics(state), math.nan)
+        given = method.state_metrics(state._replace(variables=state.variables._replace(**marked)))
+        known = {key: value for key, value in given.items() if not _is_made_up(value)}
+    except Exception:  # it needs real numbers. If it has a mistake, the next evaluation raises
+        given = {} if is_simulated else method.state_metrics(state)
+        known = {}
+    return known if is_simulated else dict.fromkeys(given, math.nan) | known
+
+
+def _is_made_up(value: Any) -> bool:
+    return isinstance(value, _Placeholder) or bool(torch.as_tensor(value).isnan().any())
 
 
 @torch.no_grad()
@@ -81,10 +102,10 @@ def call_metrics(method: Any, state: Any, net: Network) -> dict[str, float]:
         usage.has_failed_metrics = any(net.transport.gather(usage.has_failed_metrics, "gather the method's metrics"))
     if usage.has_failed_metrics:
         return {}
-    s = _AllWorkers(state, net, _has_placeholders(method, state))
+    s = _AllWorkers(state, net, _list_placeholders(method, state))
     try:
         return _as_numbers(method.metrics(s))
-    except _NotStarted:
+    except NotStarted:
         return {}
     except Exception as error:  # it may be a helper of another meaning, and the training does not need it
         if s._is_gathering:  # another process has failed

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip._method_hooks import MISSED
 from gossip._utils.caveat import Caveat
 from gossip.algorithm import Algorithm
 from gossip.compress.compressor import compress, lossless
@@ -174,6 +175,8 @@ class Round(Step):
         return self._on_rows(lambda: int(rng.integers(self._net.keys(shared=True)[:1], 1, n)))
 
     def _make_keys(self, shared: bool) -> Tensor:
+        if self._method.steps_locally and self._is_first and not self._state.steps[0] % MISSED:
+            return super()._make_keys(shared)  # `start` is late, as the worker has skipped the whole round
         return self._net.keys(shared)
 
     def _copy_as_floats(self, v: Tensor) -> Tensor:

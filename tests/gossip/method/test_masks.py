@@ -549,3 +549,35 @@ def test_pick_needs_one_whole_number(n):
 def test_pick_among_a_workers_own_neighbours_gets_the_form_that_works():
     with pytest.raises(TypeError, match=r"one number for all workers.*argmax"):
         simulate(formula(lambda s, run: run.pick(run.edges.sum())))
+
+
+def test_omniscient_attack_names_the_mask_for_each_slot_that_it_refuses():
+    class Chosen(gossip.Method):
+        def round(self, s, run):
+            xs, heard = run.neighbours(s.x, to=run.edges > 0)
+            s.x = s.x + (run.weights * heard) @ (xs - s.x) - run.lr * run.grad(s.x)
+
+    with pytest.raises(gossip.Incompatible, match="a mask to= for each"):
+        simulate(Chosen(), attack=attacks.ALittleIsEnough((0,)))
+
+
+@pytest.mark.parametrize("graph", [graphs.complete(1), graphs.solo(4)])
+def test_pick_of_a_neighbour_without_links_is_told_a_test_that_works(graph):
+    class Push(gossip.Method):
+        requires = frozenset()
+        tests: bool = False
+
+        def round(self, s, run):
+            if not self.tests or len(run.edges):
+                score = run.edges + run.rand_like(run.edges)
+                xs, heard = run.neighbours(s.x, to=score == score.max())
+                s.x = (s.x + xs.sum(0)) / (1 + heard.sum())
+            s.x = s.x - run.lr * run.grad(s.x)
+
+    def train(method):
+        *_, last = gossip.simulate(lambda x, workers, step: x, method, graph, 1, x0=torch.ones(1))
+        return last.x.flatten().tolist()
+
+    with pytest.raises(TypeError, match=r"no slots, so test `if len\(run.edges\)`"):
+        train(Push())
+    assert train(Push(tests=True)) == pytest.approx([0.9] * graph.n)

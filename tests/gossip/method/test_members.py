@@ -370,8 +370,32 @@ def test_round_0_has_no_placeholder_but_keeps_true_values(hook):
     assert first_value(methods.PrintedTracking, lambda s: s.y) is None
     assert first_value(methods.PrintedTracking, models) == 0
     if hook == "state_metrics":
-        assert first_value(methods.PrintedTracking, lambda s: torch.tensor(len(s))) is None
+        assert first_value(methods.PrintedTracking, lambda s: torch.tensor(len(s))) == 2
     assert first_value(methods.Tracking, lambda s: s.y) == 0  # its start needs no gradient
+
+
+@pytest.mark.integration
+def test_round_0_keeps_each_state_metric_that_needs_no_placeholder():
+    calls = []
+
+    class Counting(methods.PrintedTracking):
+        def start(self, s, run):
+            super().start(s, run)
+            s.sent = 0.0
+            s.anchor = s.x + 1
+            s.rising = s.y > 0
+
+        def state_metrics(self, state):
+            calls.append(state)
+            s = state.variables
+            true = {"error": (state.x - 2).abs().sum(1), "sent": s.sent, "anchor": s.anchor.sum(1)}
+            return true | {"y": s.y.norm(dim=1), "zeros": float((s.y == 0).sum()), "rising": s.rising.sum(1)}
+
+    rows = experiments.run(PROBLEM, algorithm=Counting(), rounds=1, **QUIET).rows
+    first, last = ({key: value for key, value in row.items() if key.startswith("algorithm/")} for row in rows)
+    assert first == {"algorithm/error": 2 * D, "algorithm/sent": 0, "algorithm/anchor": D}
+    assert len(last) == 6
+    assert len(calls) == 2
 
 
 @pytest.mark.parametrize(
@@ -414,7 +438,7 @@ def test_all_processes_stop_calling_metrics_that_have_failed_in_one():
 def test_report_under_wrap_keeps_its_keys_before_the_start():
     class Reporting(methods.PrintedTracking):
         def state_metrics(self, state):
-            return {"y": state.variables.y.sum(1)}
+            return {"y": state.variables.y.sum(1), "x": state.x.sum(1)}
 
     def work(transport):
         p = nn.Parameter(torch.ones(3))
@@ -424,6 +448,7 @@ def test_report_under_wrap_keeps_its_keys_before_the_start():
             return gossip.state.metrics.read_metrics(optimizer.run.algorithm, optimizer.run.state)[0]["algorithm/y"]
 
         before = report()
+        assert gossip.state.metrics.read_metrics(optimizer.run.algorithm, optimizer.run.state)[0]["algorithm/x"] == 3
 
         def closure():
             (loss := 2 * p.sum()).backward()
