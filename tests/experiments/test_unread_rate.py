@@ -101,3 +101,10 @@ def test_note_comes_from_real_processes(tmp_path):
     environment = os.environ | {"PYTHONPATH": str(Path(gossip.__file__).parents[1])}
     subprocess.run(command, cwd=tmp_path, env=environment, check=True, capture_output=True, timeout=PATIENCE)
     assert "has not read run.lr" in read_texts("run")
+
+
+def test_weight_decay_alone_is_no_given_rate(caplog):
+    experiments.run(task="quadratic", algorithm=Own(), weight_decay=1e-3, rounds=2, folder=None, **QUIET)
+    assert "run.lr" not in caplog.text
+    experiments.run(task="quadratic", algorithm=Own(), weight_decay=1e-3, lr=0.1, rounds=2, folder=None, **QUIET)
+    assert "run.lr" in caplog.text

@@ -258,6 +258,14 @@ class Stepping(gossip.Method):
         s.x = run.mix(run.step(s.x, run.grad(s.x)) if self.steps else s.x)
 
 
+def test_rate_from_the_optimizers_factory_gets_no_caveat(said):
+    class Diminishing(gossip.Method):
+        def round(self, s, run):
+            s.x = run.mix(s.x) - self.optimizer.keywords["lr"] / (1 + run.k) * run.grad(s.x)
+
+    assert said(Diminishing(optimizer=partial(torch.optim.SGD, lr=0.3))) == []
+
+
 @pytest.mark.parametrize("compile", MODES)
 def test_given_rate_gets_a_caveat_only_if_nothing_reads_it(said, compile):
     given = partial(gossip.sgd, lr=0.05)
