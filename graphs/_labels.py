@@ -41,8 +41,26 @@ def reorder(W: Tensor, labels: Labels, wanted: Labels) -> Tensor:
 def match_labels(matrices: Iterable[Tensor], labels: Sequence[Labels], example: Any) -> list[Tensor]:
     """Give each matrix the order of the first one that has the same labels. Warn if two share only some."""
     warn_of_missing_label(labels, example)
-    first: dict[frozenset[str], Labels] = {}
-    return [reorder(W, own, first.setdefault(frozenset(own), own)) for W, own in zip(matrices, labels)]
+    firsts: dict[frozenset[str], tuple[Tensor, Labels]] = {}
+    matched = []
+    has_warned = False
+    for W, own in zip(matrices, labels):
+        first, order = firsts.setdefault(frozenset(own), (W, own))
+        matched.append(reorder(W, own, order))
+        has_warned = has_warned or warn_of_undone_shuffle(W, matched[-1], first, own, example)
+    return matched
+
+
+def warn_of_undone_shuffle(W: Tensor, matched: Tensor, first: Tensor, labels: Labels, example: Any) -> bool:
+    """Log a warning if only the order of pandas' default labels has made W differ from the `first` table. Return whether so."""
+    if matched is W or not hasattr(example, "iloc") or set(labels) != set(map(str, range(len(W)))):
+        return False
+    if is_undone := matched.to_dense().equal(first.to_dense()) and not W.to_dense().equal(first.to_dense()):
+        log.warning(
+            "A DataFrame differs from the first only in the order of its labels 0 to n − 1. A label is one worker, so both are "
+            "the same graph. To shuffle the workers, pass W.iloc[p, p].to_numpy()."
+        )
+    return is_undone
 
 
 def warn_of_missing_label(labels: Sequence[Labels], example: Any) -> bool:

@@ -165,3 +165,23 @@ def test_a_generator_may_change_the_object_that_it_yields(form):
 
     schedule = graphs.cycle(evolve())
     np.testing.assert_allclose([schedule(k).to_dense().numpy() for k in range(2)], EXPECTED)
+
+
+@pytest.mark.parametrize(
+    "form", [lambda make: graphs.Schedule(8, make, 4), lambda make: graphs.cycle(map(make, range(4)))]
+)
+def test_shuffled_table_with_default_labels_is_one_graph_and_warns_once(form, caplog):
+    W = pd.DataFrame(weights(nx.cycle_graph(8), range(8)))
+    orders = [np.random.default_rng(k).permutation(8) for k in range(4)]
+    assert form(lambda k: W.iloc[orders[k], orders[k]]).static
+    assert not form(lambda k: W.iloc[orders[k], orders[k]].to_numpy()).static
+    assert [".to_numpy()" in text for text in caplog.messages] == [True]
+
+
+def test_nodes_from_1_beside_a_built_in_graph_get_no_warning(caplog):
+    from_1 = nx.path_graph(range(1, 5))
+    expected = np.stack([weights(from_1, from_1), np.full((4, 4), 0.25)])
+    assert list_rounds(graphs.cycle([from_1, graphs.complete(4)])) == pytest.approx(expected)
+    assert not caplog.records
+    graphs.cycle([from_1, nx.complete_graph(4)])  # snapshots, in which the node 4 has replaced the node 0
+    assert "the node '0'" in caplog.text
