@@ -92,10 +92,20 @@ def load_library(source: Path, options: Sequence[str] = (), functions: Collectio
 
 
 class OptionalLibrary:
-    """A C++ file that has a fallback in torch. Each keyword argument gives the ctypes of the arguments of one function."""
+    """A C++ file that has a fallback in torch.
 
-    def __init__(self, source: Path, **functions: Sequence[type]) -> None:
+    Args:
+        options: the compiler's options, beside `EXACT`.
+        quiet: whether the fallback runs without a warning.
+        functions: for each function, the ctypes of its arguments.
+    """
+
+    def __init__(
+        self, source: Path, options: Sequence[str] = (), quiet: bool = False, **functions: Sequence[type]
+    ) -> None:
         self.source = source
+        self._options = *EXACT, *options
+        self._quiet = quiet
         self._functions = functions
 
     def load(self) -> ctypes.CDLL | None:
@@ -107,8 +117,11 @@ class OptionalLibrary:
     @cached_property
     def _library(self) -> ctypes.CDLL | None:
         try:
-            library = load_library(self.source, EXACT, self._functions)
+            library = load_library(self.source, self._options, self._functions)
         except (OSError, RuntimeError) as reason:
+            if self._quiet:
+                log.debug("%s is not compiled. %s.", self.source.name, reason)
+                return None
             log.log(  # logged, because a warning filter could turn a warning into an error that ends the run
                 logging.WARNING if is_first_mention("not compiled") else logging.INFO,
                 "%s is not compiled, so slower torch code runs. %s. GOSSIP_KERNELS=0 chooses that code without this warning.",

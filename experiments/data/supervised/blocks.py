@@ -58,18 +58,24 @@ def measure_footprint(model: nn.Module, inputs: Any, samples: int = 1) -> Footpr
 class Sizing:
     """The size of the passes of one model on one device. It never depends on timing or free memory, unless a pass fails.
 
+    Args:
+        is_narrow: whether the model has a narrow convolution.
+
     Attributes:
         pairs: the (model, sample) pairs that suit the device.
         growth: the base blocks that suit one model.
     """
 
-    def __init__(self, sample: Footprint, parameters: int, device: torch.device) -> None:
+    def __init__(self, sample: Footprint, parameters: int, device: torch.device, is_narrow: bool = False) -> None:
         self.sample = sample
         # Without gradients, only a few layers' outputs exist at once. The limit on the total covers tensors within modules.
         if device.type == "cpu":
             # A layer of 8 MB makes up for the fixed cost of a convolution, and the allocator still reuses its memory.
             # A large model needs more samples to make up for reading its weights.
             widest = min(2**24, max(2**21, parameters // 2))
+            # In a small CNN, the fixed cost of a pass counts. With more weights, the block would decide a layer's memory format.
+            if is_narrow and sample.total <= 2**15 and parameters <= 2**18:
+                widest = max(widest, 3 * 2**21)  # glibc reuses the memory of up to 32 MB
             self.pairs = min(widest // sample.widest, 2**26 // sample.total, 2048)
         else:
             self.pairs = min(2**26 // sample.widest, 2**32 // sample.total, 2**18)

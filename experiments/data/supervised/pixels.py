@@ -12,6 +12,7 @@ from gossip._utils.native import OptionalLibrary
 
 LIBRARY = OptionalLibrary(
     Path(__file__).with_suffix(".cpp"),
+    quiet=True,  # whether a run needs it depends on the size of the blocks, which the user does not choose
     standardise=(c_int64, c_int64, c_void_p, c_void_p, c_float, POINTER(c_float), POINTER(c_float), c_int64, c_int),
 )
 SMALLEST = 1 << 18  # with fewer pixels, the kernel saves less time than its compilation takes

@@ -1,0 +1,121 @@
+"""The fast evaluation of small CNNs changes no bit of the training, and gives the same numbers wherever it runs."""
+
+import copy
+import logging
+
+import pytest
+import torch
+from torch import nn
+
+import experiments
+from experiments import train
+from experiments.data.supervised import pixels
+from experiments.data.supervised.blocks import Footprint, Sizing
+from gossip._utils import native
+from gossip.oracle import _convolution, looped
+from tests.support import configs
+from tests.support.short_runs import rows
+from tests.support.small_cnns import Handmade, Small, sequential
+
+TASK = """
+import torch
+from tests.support.small_cnns import {model} as model
+
+x = torch.rand(200, 1, 28, 28, generator=torch.Generator().manual_seed(0))
+train = test = torch.utils.data.TensorDataset(x, torch.arange(200) % 10)
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that trains a model, and returns the workers' parameters and the last evaluation."""
+    threads = torch.get_num_threads()
+
+    def run(model, name, *options):
+        path = tmp_path / f"{model.__name__}_task.py"
+        path.write_text(TASK.format(model=model.__name__))
+        common = "task=python", f"task.path={path}", "partition=iid", "n=4", "batch=8", "rounds=4", "evaluate_every=2"
+        common += "optimizer.weight_decay=0.01", "scheduler=cosine", "launch.threads=1", "track=off", "progress=false"
+        (models,) = train.run(configs.config(*common, *options), tmp_path / name, keep=1)
+        return models, {key: value for key, value in rows(tmp_path / name)[-1].items() if key.startswith("eval/")}
+
+    yield run
+    torch.set_num_threads(threads)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("model", "method"), [(sequential, "algorithm=dpsgd"), (Handmade, "recipe=choco_topk"), (Small, "recipe=adpsgd")]
+)
+def test_the_training_has_the_bits_that_it_has_with_evaluations_in_torch(model, method, run, convolutions, monkeypatch):
+    models, scores = run(model, "fast", method, "batch=64")  # a batch that the kernel would take
+    assert convolutions
+    convolutions.clear()
+    monkeypatch.setattr(_convolution, "INPUTS", 0)
+    monkeypatch.setattr(looped.Looped, "_catches_pooling", False)
+    expected_models, expected_scores = run(model, "plain", method, "batch=64")
+    assert not convolutions
+    assert torch.equal(models, expected_models)
+    assert scores == pytest.approx(expected_scores, rel=1e-6)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("model", [sequential, Small])
+def test_evaluations_are_the_same_after_a_resume_and_in_processes(model, run, convolutions, tmp_path):
+    _, expected = run(model, "whole", "scheduler=constant")
+    run(model, "first", "scheduler=constant", "rounds=2", "checkpoint_every=2")
+    resume = "scheduler=constant", f"resume={tmp_path}/first"
+    assert run(model, "resumed", *resume)[1] == expected
+    assert run(model, "processes", *resume, "launch=blocks", "launch.processes=2")[1] == expected
+    assert convolutions
+
+
+def make_task(model):
+    data = torch.rand(1500, 1, 28, 28), torch.arange(1500) % 10
+    return experiments.run(model, data, data, n=2, rounds=1, folder=None, progress=False)._task
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("model", [sequential, Handmade, Small])
+def test_a_models_scores_depend_neither_on_the_threads_nor_on_the_other_models(model, convolutions):
+    task = make_task(model)
+    x = task.initial() + 0.05 * torch.randn(3, task.oracle.layout.d)
+    expected = task.evaluate(x)
+    assert task.evaluate(x[1:2])["loss"] == expected["loss"][1]
+    threads = torch.get_num_threads()
+    torch.set_num_threads(2 if threads == 1 else 1)
+    try:
+        torch.testing.assert_close(task.evaluate(x), expected, rtol=0, atol=0)
+    finally:
+        torch.set_num_threads(threads)
+    assert convolutions
+
+
+@pytest.mark.integration
+def test_a_missing_compiler_causes_no_warning(monkeypatch, tmp_path, caplog):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(native, "compiler", lambda: None)
+    for module in (_convolution, pixels):
+        library = copy.copy(module.LIBRARY)
+        vars(library).pop("_library", None)
+        monkeypatch.setattr(module, "LIBRARY", library)
+    caplog.set_level(logging.INFO, "gossip.native")
+    task = make_task(Handmade)
+    assert task.evaluate(task.initial()[None])["loss"].isfinite()
+    assert pixels.LIBRARY.load() is None  # a larger block of uint8 images asks for it
+    assert _convolution.LIBRARY.load() is None
+    assert "is not compiled" not in caplog.text
+
+
+def test_only_a_small_narrow_cnn_gets_larger_blocks():
+    def count_pairs(total, parameters, is_narrow):
+        return Sizing(Footprint(total, 4096), parameters, torch.device("cpu"), is_narrow).pairs
+
+    assert count_pairs(20_000, 60_000, True) == 1536
+    assert count_pairs(20_000, 60_000, False) == count_pairs(40_000, 60_000, True) == 512
+    assert count_pairs(20_000, 300_000, True) == 512
+
+
+def test_only_a_plain_convolution_with_few_channels_is_narrow():
+    layers = nn.Conv2d(3, 8, 3), nn.Conv2d(16, 8, 3), nn.Conv2d(3, 8, 3, 2), nn.Conv1d(3, 8, 3)
+    assert list(map(_convolution.is_narrow, layers)) == [True, False, False, False]
