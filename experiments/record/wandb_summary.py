@@ -14,6 +14,10 @@ from experiments.record.names import CONFIG_KEY
 
 STATUS_KEY = f"{CONFIG_KEY}_status"  # in the summary: the fields of run.json, as text
 NONFINITE = "nonfinite"
+# For the next three, see `experiments.record.tracking.wandb_attempts`.
+RESTART = "record/restart"  # in the history: the rows before this one are of an abandoned attempt
+REPLACES = "record/replaces"  # in the summary: the ids of the runs of abandoned attempts, with spaces between them
+ABANDONED_IDS = "wandb-abandoned.txt"  # these ids, in the record's folder
 # W&B plots a key over one x-axis. So the main metric has a copy for each further axis, in a section with this name.
 SECTIONS = {"megabytes": "over_megabytes", "simulated": "over_simulated_seconds"}
 _LONGEST_REASON = 4000  # characters at the end of a traceback
@@ -44,7 +48,7 @@ def copy_main_metric(metrics: Mapping[str, Any], personalized: bool) -> dict[str
 
 def is_added(key: str) -> bool:
     """Return whether a key of W&B's history is not a metric of the record."""
-    return key.startswith("_") or key == NONFINITE or key.partition("/")[0] in SECTIONS.values()
+    return key.startswith("_") or key in (NONFINITE, RESTART) or key.partition("/")[0] in SECTIONS.values()
 
 
 def summarize_status(folder: Path) -> dict[str, str]:
@@ -52,19 +56,19 @@ def summarize_status(folder: Path) -> dict[str, str]:
     if not (folder / records.RUN).exists():
         return {}
     stored = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
-    status = {
-        key: stored[key]
-        for key in ("status", "done", "planned", "overrides", "notes", "events", "gradients_per_step")
-        if key in stored
-    }
+    keys = ("status", "done", "planned", "overrides", "notes", "events", "gradients_per_step", records.UNCONFIRMED)
+    status = {key: stored[key] for key in keys if key in stored}
     status["reason"] = (stored.get("reason") or "")[-_LONGEST_REASON:] or None
     status["folder"] = _shorten(folder)  # `compare` lists runs in the order of their folders
-    return {
+    summary = {
         "record/status": status["status"],
         "record/reason": records.last_line(status["reason"]),
         "record/notes": "\n".join(map(str, read_notes({}, status))),
         STATUS_KEY: json.dumps(status),
     }
+    if (folder / ABANDONED_IDS).exists():
+        summary[REPLACES] = " ".join((folder / ABANDONED_IDS).read_text(encoding="utf-8").split())
+    return summary
 
 
 def _shorten(folder: Path) -> str:

@@ -3,7 +3,7 @@
 import inspect
 import json
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +46,7 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
             remedy = "Authentication is required. Run `wandb login`."
         raise ValueError(f"Cannot read the runs of {path} from W&B ({reason}). {remedy}") from None
     readable = {}
+    replaced: set[str] = set()
     partial_configs: Counter[str] = Counter()
     for run in runs:
         run_path = path if path.count("/") == 2 else f"{path}/{run.id}"
@@ -53,10 +54,13 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
         try:  # a run may have been deleted since it was listed
             if _is_partial(run.config):
                 partial_configs[dump(run.config)] += 1
+            replaced.update(str(_get_summary(run).get(wandb_summary.REPLACES, "")).split())
             readable[name] = run
         except Exception as error:
             yield LeftOut.of(name, error)
     for name, run in readable.items():
+        if run.id in replaced:
+            continue
         try:
             record = _convert_run(Path(name), run, partial_configs[dump(run.config)] > 1)
         except Exception as error:
@@ -66,6 +70,10 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
             yield LeftOut.of(name, record.reason, record.status["status"])
         else:
             yield record
+
+
+def _get_summary(run: Any) -> Mapping[str, Any]:
+    return getattr(run, "summary_metrics", None) or {}
 
 
 def _list_runs(api: Any, project: str) -> list[Any]:
@@ -109,7 +117,7 @@ def _convert_run(folder: Path, run: Any, ambiguous: bool) -> Run:
         stored = decode(parse_json_object(config[CONFIG_KEY]["header"].encode()))
     else:
         stored = {"config": decode(config) | ({"wandb_id": run.id} if ambiguous else {})}
-    summary = getattr(run, "summary_metrics", None) or {}
+    summary = _get_summary(run)
     header = records.validate_header({"started": str(run.created_at)} | stored)
     rows = _read_history(run, json.loads(summary.get(CONFIG_KEY, "[]")))
     status = wandb_summary.read_status(summary)
@@ -138,6 +146,8 @@ def _read_history(run: Any, order: list[str]) -> dict[float, dict[str, Any]]:
     fresh = {"use_cache": False} if "use_cache" in inspect.signature(run.scan_history).parameters else {}
     for line in run.scan_history(**fresh):
         numbers = {key: value for key, value in decode(dict(line)).items() if type(value) in (int, float)}
+        if numbers.get(wandb_summary.RESTART) == 1:
+            rows.clear()
         row = {key: value for key, value in numbers.items() if not wandb_summary.is_added(key)}
         # W&B adds the latest round to a row that the user logs to the same run. Only an evaluation has the other x-axes.
         if "round" in row and ("bits" in row or "bits" not in rows.get(row["round"], ())):

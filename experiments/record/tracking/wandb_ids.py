@@ -9,6 +9,7 @@ from experiments.record import lock, records
 from experiments.record.provenance.roles import is_free_on_resume
 from experiments.record.provenance.settings import find_differences
 from experiments.record.tracking import wandb_parts
+from experiments.record.tracking.wandb_attempts import is_abandoned
 from experiments.record.tracking.wandb_service import (
     warn_of_tracking,
 )
@@ -63,11 +64,15 @@ def read_stored_id(folder: Path) -> str | None:
 
 
 def find_online_id(config: Mapping[str, Any], folder: Path) -> str | None:
-    """Return the id of the online run that this one resumes, or None. Resuming elsewhere with other settings makes a new run."""
+    """Return the id of the online run that this one resumes, or None.
+
+    Resuming elsewhere makes a new run if the settings differ, or if it repeats rounds of the resumed run.
+    """
     sources = [folder]
     if config.get("resume") and not config.get("resume_average") and Path(config["resume"], records.METRICS).exists():
-        changed = find_differences(records.read(config["resume"]).config, config)
-        if all(map(is_free_on_resume, changed)):
+        resumed = records.read(config["resume"])
+        repeats = bool(resumed.rows) and is_abandoned(resumed.rows[-1], folder)
+        if not repeats and all(map(is_free_on_resume, find_differences(resumed.config, config))):
             sources.append(Path(config["resume"]))
     for source in sources:
         if stored := read_stored_id(source):

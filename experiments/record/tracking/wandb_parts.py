@@ -10,9 +10,11 @@ import json
 import os
 import shutil
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from experiments.record.wandb_summary import RESTART
 
 # A part's file is a LevelDB log of protocol buffers. It has blocks, which hold the fragments of records.
 _BLOCK = 32768
@@ -23,16 +25,21 @@ _APPENDS_SINCE = (0, 28, 1)
 
 
 class End(NamedTuple):
-    """Where the history of a run ends: its last round, if it has one, and the number of its next step."""
+    """Where the history of a run ends: the row of its last round, if it has one, and the number of its next step."""
 
-    round: float | None = None
+    row: Mapping[str, Any] = {}
     step: int = 0
 
 
 def find_parts(run_id: str, folders: Sequence[Path]) -> list[Path]:
     """Return the files of the run's online and offline parts, in `folders` and wherever an agent or WANDB_DIR puts them."""
     roots = {folder.resolve() for folder in (*folders, Path(os.environ.get("WANDB_DIR") or "."), Path())}
-    return sorted(file for root in roots for file in root.glob(f"wandb/*run-2*/run-{glob.escape(run_id)}.wandb"))
+    files = [file for root in roots for file in root.glob(f"wandb/*run-2*/run-{glob.escape(run_id)}.wandb")]
+    return sorted(files, key=_get_start)
+
+
+def _get_start(part: Path) -> str:
+    return part.parent.name.removeprefix("offline-")
 
 
 def find_end(parts: Sequence[Path]) -> End:
@@ -42,8 +49,11 @@ def find_end(parts: Sequence[Path]) -> End:
     if tuple(int(number) for number in wandb.__version__.split(".")[:3] if number.isdecimal()) < _APPENDS_SINCE:
         return End()
     rows = [row for part in parts for row in read_rows(part)]
-    rounds = [row["round"] for row in rows if isinstance(row.get("round"), int | float)]
-    return End(max(rounds, default=None), max(len(rows), *(row.get("_step", 0) + 1 for row in rows), 0))
+    last: Mapping[str, Any] = {}
+    for row in rows:
+        if isinstance(row.get("round"), int | float) and (RESTART in row or row["round"] >= last.get("round", 0)):
+            last = row
+    return End(last, max(len(rows), *(row.get("_step", 0) + 1 for row in rows), 0))
 
 
 def mark_as_synced(parts: Sequence[Path]) -> None:
@@ -84,7 +94,7 @@ def read_rows(part: Path) -> Iterator[dict]:
 
 def is_cut(parts: Sequence[Path]) -> bool:
     """Return whether the latest of these parts was never closed."""
-    by_time = sorted(parts, key=lambda part: part.parent.name.removeprefix("offline-"))
+    by_time = sorted(parts, key=_get_start)
     with contextlib.suppress(ImportError):
         return bool(parts) and not list(_read_messages(by_time[-1], "exit"))
     return False
