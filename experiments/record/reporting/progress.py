@@ -103,7 +103,7 @@ def read(folder: Path) -> Progress:
     except (ValueError, TypeError) as error:
         return Progress(folder, "unreadable", None, {}, (), 0.0, 0.0, str(error))
     status = values["status"]
-    metrics = _read_last_evaluation(folder)
+    metrics = _read_last_evaluation(folder, merges=values.get("planned") is None)
     if status == "running":
         if not is_alive(folder):
             status = "killed"
@@ -144,13 +144,20 @@ def _read_header(folder: Path) -> tuple[bool, Directions, Traits]:
     return False, Directions(), None
 
 
-def _read_last_evaluation(folder: Path) -> dict[str, float]:
-    """Return the last complete evaluation of a record, or {} if there is none."""
+def _read_last_evaluation(folder: Path, merges: bool) -> dict[str, float]:
+    """Return the last complete evaluation of a record, or {} if there is none.
+
+    With `merges`, it gets the latest values of the metrics that it lacks, which a `Recorder` may log less often.
+    """
+    evaluations = []
     with contextlib.suppress(OSError, ValueError):
         for line in reversed(read_regular_file(folder / records.METRICS, TAIL, end=True).split(b"\n")[:-1]):
             with contextlib.suppress(ValueError):
-                return records.validate_evaluation(decode(parse_json_object(line)))
-    return {}
+                evaluations.insert(0, records.validate_evaluation(decode(parse_json_object(line))))
+                if not merges:
+                    break
+    by_round = sorted(evaluations, key=lambda evaluation: evaluation["round"])
+    return {key: value for evaluation in by_round for key, value in evaluation.items()}
 
 
 def is_alive(folder: Path) -> bool:

@@ -80,7 +80,7 @@ def epochs(
 
     An epoch is an integer. Iterate over it for its batches, and validate, sum metrics or load other weights after that inner
     loop. `len(epoch)` is the number of batches that it yields, or an estimate with live workers or `steps`. `torch.save` stores
-    an epoch as a tensor, and `epoch.number` is the plain integer.
+    an epoch as a tensor, and `epoch.number` is the plain integer. Do not write `epoch += 1`, which loses the batches.
 
     In lockstep, an epoch is one new pass over `batches`, and the weights are those of an ordinary loop. If the loaders differ in
     length, each worker takes the mean number of batches. Live workers take that number on average, and never stop within a
@@ -107,10 +107,14 @@ def epochs(
         batches: this worker's loader.
         count: the number of epochs of the whole run, including those before a resume and those of an earlier call.
         steps: let an epoch last until `mean_steps` has grown by this number, and repeat the loader as often as that needs. If
-            the ranks' numbers differ, all take their mean. In lockstep with `interval`, the default is `len(batches)`.
+            the ranks' numbers differ, all take their mean. In lockstep with `interval`, the default is `len(batches)`. A loader
+            that repeats for ever needs `steps=len(loader)`.
         checkpoint: a file from which the run resumes if it exists, and to which it is saved after each epoch's body. It
             also holds all objects of `register_state`, among which may be other wrapped optimizers. With another number of
             workers, all resume from the average model.
+
+            A resume neither adds parameter groups nor unfreezes layers. So call `add_param_group` before the loop, also for
+            frozen layers, and unfreeze them under `if epoch >= 5`, not `== 5`.
 
             On SIGTERM, all ranks save within about a second or a step, and raise `SystemExit(143)`. If the epoch's steps are
             over by then, the body runs first. In an elastic run, only the workers that got the signal exit, with 0.

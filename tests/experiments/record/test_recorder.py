@@ -1,12 +1,18 @@
 """A loop of one's own writes the record of the command."""
 
+import argparse
+import math
+import os
+from pathlib import Path
+
 import pytest
 import torch
 
 import experiments
 import gossip
 import graphs
-from experiments.record import records
+from experiments.record import records, writing
+from experiments.record.reporting import progress
 from tests.support import launch, script, values
 
 
@@ -56,3 +62,272 @@ experiments.Recorder(optimizer, sys.argv[1] + "/run").log({{"accuracy": 1}})
     exitcode, output = script(code, tmp_path, str(tmp_path))
     assert exitcode == 0, output
     assert records.read(tmp_path / "run").status["status"] == status
+
+
+@pytest.fixture
+def wrap(tmp_path, monkeypatch):
+    """Returns a function that makes a single worker's optimizer, and a function that takes steps with it."""
+    monkeypatch.chdir(tmp_path)
+    transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
+
+    def make(algorithm=None, lr=0.1):
+        model = torch.nn.Linear(2, 1)
+        sgd = torch.optim.SGD(model.parameters(), lr=lr)
+        graph = graphs.complete(1)
+        optimizer = gossip.wrap(sgd, algorithm or gossip.DPSGD(), graph, model=model, transport=transport)
+
+        def step(count=1):
+            for _ in range(count):
+                model(torch.ones(2)).sum().backward()
+                optimizer.step()
+
+        return optimizer, step
+
+    yield make
+    gossip.disconnect()
+
+
+def column(key, folder="run"):
+    return [row.get(key) for row in records.read(folder).rows]
+
+
+def read_end(folder):
+    status = records.read(folder).status
+    return "unconfirmed" if status.get(records.UNCONFIRMED) else status["status"]
+
+
+def test_a_second_value_replaces_the_first_with_one_warning_for_its_name(wrap, caplog):
+    optimizer, step = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        for _ in range(2):
+            step()
+            record.log(lambda: {"accuracy": 0.1}, loss=1, lr=7, norm=math.nan)
+            record.log(loss=2, norm=math.nan)
+            record.log(lambda: {"accuracy": 0.2})
+    assert [column(key) for key in ("train/loss", "train/lr", "eval/worst/accuracy")] == [[2, 2], [7, 7], [0.2, 0.2]]
+    assert [text.split("value of ")[1].split(".")[0] for text in caplog.messages] == ["train/loss", "accuracy"]
+
+
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.ADPSGD()], ids=["lockstep", "live"])
+def test_training_on_from_an_earlier_state_replaces_the_later_rows(algorithm, wrap, caplog):
+    optimizer, step = wrap(algorithm)
+    with experiments.Recorder(optimizer, "run") as record:
+        for number in range(1, 5):
+            step(2)
+            record.log(loss=number)
+            if number == 1:
+                gossip.save("best.pt", optimizer)
+        gossip.load("best.pt", optimizer)
+        record.log({"test": 0.5})
+        assert (column("train/loss"), caplog.messages) == ([1, 2, 3, 4], [])
+        step(3)
+        record.log(loss=9)
+    assert (column("round"), column("train/loss"), column("eval/average/test")) == ([2, 5], [1, 9], [0.5, None])
+    assert read_end("run") == "done"
+    (warning,) = caplog.messages
+    assert "up to round 8 (train/loss)" in warning
+    assert '"round": 8' in Path("run/cut.metrics.jsonl").read_text()
+
+
+def test_a_test_of_a_state_without_a_row_lets_no_axis_run_backwards(wrap):
+    optimizer, step = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        for _ in range(2):
+            step()
+            gossip.save("best.pt", optimizer)
+            step()
+            record.log(loss=1)
+        gossip.load("best.pt", optimizer)
+        record.log({"test": 0.5})
+    assert (column("round"), column("eval/average/test")) == ([2, 3, 4], [None, 0.5, None])
+    assert column("seconds") == sorted(column("seconds"))
+
+
+@pytest.mark.integration
+def test_the_record_of_another_training_is_moved_aside_whole(wrap, caplog):
+    for accuracy, algorithm in enumerate([gossip.DPSGD(), gossip.SGP(), gossip.DPSGD()]):
+        optimizer, step = wrap(algorithm)
+        step(3)
+        with experiments.Recorder(optimizer, "run", track="offline") as record:
+            record.log({"accuracy": accuracy})
+        Path("run/mine.pt").touch()
+    folders = ["run.former-1", "run.former-2", "run"]
+    assert [column("eval/average/accuracy", folder) for folder in folders] == [[0], [1], [2]]
+    assert records.read("run.former-2").config["algorithm"]["_target_"] == "gossip.SGP"
+    assert len({part.name for folder in folders for part in Path(folder).glob("wandb/offline*/*.wandb")}) == 3
+    assert list(Path().glob("*/mine.pt")) == [Path("run/mine.pt")]
+    assert "run.former-2" in caplog.text
+
+
+def test_a_resume_warns_only_of_changed_settings(wrap, caplog):
+    for lr, epochs in ((0.1, 1), (0.1, 2), (0.5, 2)):
+        assert not caplog.messages
+        optimizer, step = wrap(lr=lr)
+        gossip.load("run.pt", optimizer, optional=True)
+        with experiments.Recorder(optimizer, "run", epochs=epochs, sizes=(1, 2), out=Path("out")) as record:
+            step()
+            record.log(loss=lr)
+        gossip.save("run.pt", optimizer)
+    assert column("train/loss") == [0.1, 0.1, 0.5]
+    assert "with optimizer.lr=0.5 instead of 0.1." in caplog.text
+
+
+def test_a_recorder_before_the_checkpoint_of_epochs_gets_advice_that_works(wrap):
+    def train(epochs, loads):
+        optimizer, step = wrap()
+        if loads:
+            gossip.load("run.pt", optimizer, optional=True)
+        with experiments.Recorder(optimizer, "run") as record:
+            for epoch in optimizer.epochs(range(2), epochs, checkpoint="run.pt"):
+                for _ in epoch:
+                    step()
+                record.log(epoch=epoch.number)
+
+    train(2, loads=False)
+    with pytest.raises(ValueError, match=r"call gossip.load\(checkpoint, optimizer, optional=True\) before"):
+        train(4, loads=False)
+    train(4, loads=True)
+    assert column("epoch") == [0, 1, 2, 3]
+
+
+def _resume_live_record(rank, size, store, folder, is_old):
+    transport = gossip.connect(rank, size, store)
+    state = None
+    for epoch in (1, 2):
+        x = torch.nn.Parameter(torch.zeros(1))
+        optimizer = gossip.wrap(torch.optim.SGD([x]), gossip.ADPSGD(), graphs.complete(2), transport=transport)
+        if state:
+            optimizer.load_state_dict(state)
+        with experiments.Recorder(optimizer, folder) as record:
+            for _ in range(2 if rank else 6):
+                x.grad = torch.ones(1)
+                optimizer.step()
+            record.log(epoch=epoch)
+        state = optimizer.state_dict()
+        optimizer.finish()
+        if is_old and epoch == 1 and rank == 0:
+            run = records.read(folder)
+            del run.header["mean_rounds"]
+            writing.Writer(folder, run.header | {"format": 17}, None, True, [run.rows[0] | {"round": 6}]).finish()
+    gossip.disconnect()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("is_old", "rounds"), [(False, [4, 8]), (True, [6, 12])], ids=["mean steps", "version 17"])
+def test_a_live_record_resumes_with_its_way_to_count_rounds(is_old, rounds, tmp_path):
+    values(launch(_resume_live_record, 2, tmp_path, tmp_path / "run", is_old))
+    assert (column("round", tmp_path / "run"), column("epoch", tmp_path / "run")) == (rounds, [1, 2])
+
+
+def test_a_namespace_gets_a_warning_and_splits_no_seeds(wrap, caplog):
+    for seed in (0, 1):
+        optimizer, _ = wrap()
+        options = argparse.Namespace(out=f"runs/{seed}")
+        with experiments.Recorder(optimizer, options.out, config=options, seed=seed) as record:
+            record.log({"accuracy": seed})
+    assert "none of the options in the namespace config=" in caplog.text
+    assert [row["runs"] for row in experiments.compare("runs", figure=False).rows] == [2]
+
+
+def test_a_second_recorder_in_a_folder_ends_the_first(wrap):
+    optimizer, step = wrap()
+    for loss in (1, 2):
+        step()
+        experiments.Recorder(optimizer, "run").log(loss=loss)
+    gossip.disconnect()
+    assert (column("train/loss"), read_end("run")) == ([1, 2], "unconfirmed")
+
+
+def test_a_record_ends_in_its_folder_after_a_change_of_directory(wrap, tmp_path):
+    optimizer, _ = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        os.chdir("run")
+        record.log(loss=1)
+    assert read_end(tmp_path / "run") == "done"
+
+
+@pytest.mark.parametrize("value", [None, "high", [0.1], {"a": 1}, torch.ones(2)])
+def test_a_value_that_is_no_number_is_named(value, wrap):
+    optimizer, _ = wrap()
+    refusal = pytest.raises((TypeError, ValueError, RuntimeError), match="The metric 'norm' must be one number")
+    with experiments.Recorder(optimizer, "run") as record, refusal:
+        record.log(norm=value)
+
+
+def test_a_name_that_no_record_can_hold_is_escaped_or_refused(wrap, caplog):
+    optimizer, _ = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        record.log({"$\theta$": 1, "x" * 300: 2})
+    assert column(r"eval/average/$\theta$") == [1]
+    assert len(caplog.messages) == 2
+    with (
+        writing.Writer("command", writing.make_header({})) as writer,
+        pytest.raises(ValueError, match="must be printable"),
+    ):
+        writer.log({"round": 0, "eval/average/$\theta$": 1})
+
+
+def test_watch_shows_a_metric_that_the_last_row_lacks(wrap):
+    optimizer, step = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        for accuracy in (0.25, 0.5):
+            record.log({"accuracy": accuracy})
+            step()
+        record.log(loss=1)
+    shown = progress.read(Path("run")).metrics
+    assert (shown["round"], shown["eval/average/accuracy"]) == (2, 0.5)
+
+
+def test_compare_warns_of_a_short_run_that_was_closed_during_an_error(wrap):
+    def train(folder, steps):
+        optimizer, step = wrap()
+        record = experiments.Recorder(optimizer, folder, seed=steps)
+        try:
+            step(steps)
+            record.log({"accuracy": 0.5})
+            if steps < 4:
+                raise MemoryError
+        finally:
+            record.close()
+
+    train("runs/whole", 4)
+    with pytest.raises(MemoryError):
+        train("runs/crashed", 1)
+    assert [read_end(f"runs/{name}") for name in ("whole", "crashed")] == ["done", "unconfirmed"]
+    assert any("1 of 2 runs may have crashed" in note for note in experiments.compare("runs", figure=False).notes)
+
+
+TWO_RUNS = """import os, signal, sys, torch, experiments, gossip, graphs
+os.chdir(sys.argv[1])
+gossip.connect(0, 1, "file://" + os.path.abspath("store"))
+def start(folder):
+    x = torch.ones(1, requires_grad=True)
+    x.grad = torch.ones(1)
+    optimizer = gossip.wrap(torch.optim.SGD([x]), gossip.DPSGD(), graphs.complete(1))
+    return optimizer, experiments.Recorder(optimizer, folder)
+def train_until_sigterm(optimizer):
+    for epoch in optimizer.epochs(range(2), 10**6, checkpoint="run.pt"):
+        for _ in epoch:
+            optimizer.step()
+        if epoch == 0:
+            os.kill(os.getpid(), signal.SIGTERM)
+(first, first_record), (second, record) = start("first"), start("second")
+record.log(loss=1)
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("end", "ends"),
+    [
+        ("sys.last_value = ValueError()", ["unconfirmed", "failed"]),
+        ("sys.last_value = ValueError(); record.log(loss=1)", ["unconfirmed", "unconfirmed"]),
+        ("first_record.close(); sys.exit(1)", ["done", "unconfirmed"]),
+        ("with first_record: gossip.disconnect()", ["done", "unconfirmed"]),
+        ("train_until_sigterm(second)", ["unconfirmed", "interrupted"]),
+        ("with first_record: train_until_sigterm(second)", ["interrupted", "interrupted"]),
+    ],
+)
+def test_a_status_says_only_what_the_recorder_knows(end, ends, tmp_path):
+    _, output = script(TWO_RUNS + end, tmp_path, str(tmp_path))
+    assert [read_end(tmp_path / name) for name in ("first", "second")] == ends, output

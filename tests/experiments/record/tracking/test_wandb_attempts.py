@@ -1,11 +1,16 @@
 """W&B's history equals the record, also after a job has repeated rounds."""
 
+import json
 import subprocess
 import sys
 
 import pytest
+import torch
 import wandb
 
+import experiments
+import gossip
+import graphs
 from experiments.comparison.selection import wandb_runs
 from experiments.config import options
 from experiments.jobs import job
@@ -119,3 +124,69 @@ def test_a_prescribed_id_gets_the_whole_record_again(track, server, tmp_path, mo
     sync(tmp_path)
     assert_compare_reads(folder)
     assert [row["round"] for row in server.runs["mine"].rows if "round" in row] == [*range(8), *range(9)]
+
+
+@pytest.mark.parametrize("is_users_run", [False, True])
+def test_a_loop_that_goes_back_leaves_no_abandoned_values(is_users_run, server, tmp_path, monkeypatch):
+    if is_users_run:
+        monkeypatch.setenv("WANDB_RUN_ID", "mine")
+        wandb.init(project=PROJECT, dir=tmp_path)
+    x = torch.nn.Parameter(torch.zeros(1))
+    transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
+    try:
+        optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), gossip.DPSGD(), graphs.complete(1), transport=transport)
+        with experiments.Recorder(optimizer, tmp_path / "run", track="online", topology="ring") as record:
+            for attempt, steps in enumerate((5, 2)):
+                for _ in range(steps):
+                    x.grad = torch.ones(1)
+                    optimizer.step()
+                    record.log({f"attempt{attempt}": 1}, loss=attempt)
+                    if optimizer.steps == 1:
+                        gossip.save(tmp_path / "best.pt", optimizer)
+                gossip.load(tmp_path / "best.pt", optimizer)
+            record.log({"test_accuracy": 0.5})
+    finally:
+        gossip.disconnect()
+    wandb.finish()
+    (run,) = assert_compare_reads(tmp_path / "run")
+    assert [(row["train/loss"], row.get("eval/average/test_accuracy")) for row in run.rows] == [
+        (0, 0.5),
+        (1, None),
+        (1, None),
+    ]
+    stored = server.runs[run.folder.name]
+    assert (json.loads(stored.summary)["round"], stored.config["graph"]) == (3, "ring")
+
+
+def test_the_users_wandb_init_after_a_recorder_gets_its_own_run(server, tmp_path):
+    transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
+    try:
+        sgd = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))])
+        optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(1), transport=transport)
+        with experiments.Recorder(optimizer, tmp_path / "run", track="online") as record:
+            with wandb.init(id="mine", config={"width": 7}, dir=tmp_path):
+                wandb.log({"own": 1})
+            record.log(loss=1)
+    finally:
+        gossip.disconnect()
+    mine = server.runs.pop("mine")
+    assert (mine.config["width"], [row["own"] for row in mine.rows]) == (7, [1])
+    assert_history_is_the_record(server, tmp_path / "run")
+
+
+def test_a_resumed_loop_sends_the_call_that_an_offline_part_has_lost(server, tmp_path, monkeypatch):
+    transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
+    try:
+        sgd = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))])
+        optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(1), transport=transport)
+        optimizer.step()
+        with experiments.Recorder(optimizer, tmp_path / "run", track="offline") as record:
+            record.log(loss=1)
+            monkeypatch.setattr(tracking.Tracker, "replace_row", lambda *_: None)  # as a kill loses the last rows
+            record.log({"accuracy": 0.5})
+        experiments.Recorder(optimizer, tmp_path / "run", track="offline")
+    finally:
+        gossip.disconnect()
+    sync(tmp_path)
+    (run,) = assert_compare_reads(tmp_path / "run")
+    assert (len(server.runs), run.status[records.UNCONFIRMED]) == (1, True)

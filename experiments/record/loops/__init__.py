@@ -1,0 +1,1 @@
+"""The parts of `experiments.Recorder`, which records a user's own training loop."""

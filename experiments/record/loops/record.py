@@ -1,0 +1,170 @@
+"""The open record of a user's loop, at the rank that writes it."""
+
+import contextlib
+import logging
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from experiments.record import lock, records, tracking, writing
+from experiments.record.latest import link_latest
+from experiments.record.loops import former, rows, settings
+from experiments.record.loops.rows import Row
+from experiments.record.provenance.own_mixing import MixingHeader, UsedLinks
+from experiments.record.provenance.python_objects import describe_object
+from experiments.record.provenance.settings import flatten_config
+from experiments.record.workers import Evaluation
+from gossip._utils.once import is_first_mention
+from gossip.integrations.training import Wrapped
+from gossip.wrapping.base import get_manager, get_state_manager
+
+Counts = Sequence[tuple[int, int]]  # the `gossip.wrapping.state_manager.StepCounts` of each rank
+_OPEN: dict[Path, "LoopRecord"] = {}  # the records that this process writes, by folder
+_AUTHORS: weakref.WeakValueDictionary[Path, Wrapped] = weakref.WeakValueDictionary()  # whom it last recorded there
+_ROUNDING = 1e-6  # the relative change of a metric that is not worth a warning
+_RESUME_ADVICE = (
+    "call gossip.load(checkpoint, optimizer, optional=True) before you make the Recorder, also in a loop over epochs. "
+    "Without a checkpoint, delete the folder"
+)
+
+
+def count_rounds(optimizer: Wrapped, counts: Counts, own_steps: bool = False) -> float:
+    """Return the run's round. Live workers count their mean steps, or with `own_steps` those of rank 0."""
+    steps_by_rank, means = zip(*counts)
+    steps = steps_by_rank[0]
+    if optimizer.clock == "live" and not own_steps:
+        # After `load_state_dict`, a worker knows only its own steps. Only the mean includes workers that have left.
+        n = get_manager(optimizer).describe_run().schedule.n
+        steps = max(sum(steps_by_rank) // n, *means)
+    rounds, rest = divmod(steps, optimizer.local_steps)
+    return steps / optimizer.local_steps if rest else rounds
+
+
+class LoopRecord:
+    """Begins or continues the record in `folder`, and keeps one row for each round in it and in the tracker.
+
+    Attributes:
+        counts_own_steps: whether the rounds are the steps of rank 0, as in a live record from before 0.19.0.
+    """
+
+    def __init__(
+        self, optimizer: Wrapped, folder: Path, track: str, user_config: Mapping[str, Any], counts: Counts
+    ) -> None:
+        self._folder = folder.resolve()  # Hydra may change the working directory before the record ends
+        self._track = track
+        self._config = settings.describe_config(optimizer, user_config)
+        self._varied = [f"{key}={value}" for key, value in flatten_config(describe_object(user_config)).items()]
+        self.counts_own_steps = False
+        settings.warn_of_namespaces(user_config)
+        header = settings.make_header(optimizer, self._config)
+        has_stepped = any(map(any, counts))
+        self._folder.mkdir(parents=True, exist_ok=True)
+        if not has_stepped:
+            with lock.hold(self._folder):  # a record that another process still writes needs other advice
+                writing.refuse_former(folder, _RESUME_ADVICE)
+        if self._folder in _OPEN:  # as when a notebook's cell runs again
+            with contextlib.suppress(FileNotFoundError):  # the user has removed its files
+                _OPEN[self._folder].close(is_confirmed=False)
+        begun: list[Row] = []
+        former_header = {}
+        with lock.hold(self._folder):
+            has_former = has_stepped and (self._folder / records.METRICS).exists()
+            if has_former and self._is_continued_by(optimizer):
+                run = records.read(self._folder)
+                former_header = run.header
+                settings.warn_of_changes(run, self._config)
+                self.counts_own_steps = optimizer.clock == "live" and not run.header.get("mean_rounds")
+                begun = former.cut(self._folder, run.rows, count_rounds(optimizer, counts, self.counts_own_steps))
+            elif has_former:
+                former.move_aside(self._folder)
+        if optimizer.clock == "live":
+            header["mean_rounds"] = not self.counts_own_steps
+        self._mixing_header = MixingHeader(header)
+        self._mixing_header.resume(former_header, begun)
+        self._open(begun, resume=has_former)
+        _AUTHORS[self._folder] = optimizer
+        link_latest(self._folder)
+
+    @property
+    def is_open(self) -> bool:
+        return _OPEN.get(self._folder) is self
+
+    @property
+    def seconds(self) -> float:
+        """The seconds of the last row."""
+        return self._writer.last.get("seconds", 0.0)
+
+    def write(self, evaluation: Row, given: Collection[str], gradients_per_step: float) -> None:
+        """Write an evaluation, or add it to the row that its round has. `given` are its keys that come from the user."""
+        round = evaluation["round"]
+        earlier = self._find_latest_row(round)
+        row = Evaluation(evaluation)
+        if round < self._writer.last.get("round", 0):  # a test of an earlier state: the seconds must not run backwards
+            row["seconds"] = earlier.get("seconds", 0.0)
+        if earlier.get("round") == round:
+            if not any(key not in earlier or rows.differ(earlier[key], evaluation[key]) for key in given):
+                return
+            self._warn_of_replaced(earlier, evaluation, given)
+            row = Evaluation(rows.merge(earlier, evaluation, given, is_last=round == self._writer.last["round"]))
+        row._gradients_per_step = gradients_per_step
+        self._writer.replace_row(row)
+        self._tracker.replace_row(row)
+
+    def rewind(self, round: float) -> bool:
+        """Drop the rows after `round`, from which the loop trains again. Return whether there were any."""
+        if round >= self._writer.last.get("round", 0):
+            return False
+        begun = former.cut(self._folder, records.read(self._folder).rows, round)
+        self.close(KeyboardInterrupt("the loop has gone back to an earlier state"))
+        self._open(begun, resume=True)
+        return True
+
+    def update_header(self, used: UsedLinks) -> None:
+        self._mixing_header.update(used, [self._writer, self._tracker])
+
+    def close(self, error: BaseException | None = None, is_confirmed: bool = True) -> None:
+        """End the record with the status that `error` gives it. A second call does nothing."""
+        if not self.is_open:
+            return
+        del _OPEN[self._folder]
+        self._writer._is_end_confirmed = is_confirmed
+        if error is None:
+            self._stack.close()
+        else:
+            self._stack.__exit__(type(error), error, error.__traceback__)
+
+    def _find_latest_row(self, round: float) -> Row:
+        """Return the last row up to `round`, or {} if there is none."""
+        if round >= self._writer.last.get("round", 0):
+            return self._writer.last
+        return next((row for row in reversed(records.read(self._folder).rows) if row["round"] <= round), {})
+
+    def _is_continued_by(self, optimizer: Wrapped) -> bool:
+        has_loaded = get_state_manager(optimizer).last_load is not None
+        return has_loaded or optimizer.joined or _AUTHORS.get(self._folder) is optimizer
+
+    def _open(self, begun: Sequence[Row], resume: bool) -> None:
+        header = self._mixing_header.current
+        with contextlib.ExitStack() as stack:
+            # The tracker closes last, so that the record never waits for its server.
+            tracker_stack = stack.enter_context(contextlib.ExitStack())
+            self._writer = stack.enter_context(writing.Writer(self._folder, header, None, resume, begun))
+            self._tracker = tracker_stack.enter_context(
+                tracking.open_tracker(self._track, self._config, self._folder, header=header, varied=self._varied)
+            )
+            tracking._hide_run(self._tracker)
+            for row in begun:  # the tracker skips those that it has
+                self._tracker.log(row)
+            self._stack = stack.pop_all()
+        _OPEN[self._folder] = self
+
+    def _warn_of_replaced(self, earlier: Row, later: Row, given: Collection[str]) -> None:
+        keys = [key for key in given if key in earlier and rows.differ(earlier[key], later[key], _ROUNDING)]
+        if names := [name for name in map(rows.name_metric, keys) if is_first_mention(name, self)]:
+            logging.getLogger("gossip").warning(
+                "This step, in round %g, already has a value of %s. Here and from now on, the later one replaces it. To keep "
+                "both, use two names. If you accumulate gradients, log their mean loss once.",
+                later["round"],
+                ", ".join(names),
+            )

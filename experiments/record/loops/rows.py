@@ -1,0 +1,81 @@
+"""Turns what a user's loop logs into the rows of a record."""
+
+import logging
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from gossip._utils.once import warn_once
+
+Row = dict[str, float]
+_LONGEST_NAME = 180  # characters, which leaves room for a prefix such as eval/average/ in a record's key
+log = logging.getLogger("gossip")
+
+
+def to_floats(numbers: Mapping[str, Any]) -> Row:
+    """Convert the user's metrics to floats, under names that a record can hold."""
+    if not isinstance(numbers, Mapping):
+        raise TypeError(f"Metrics must be a dict, such as {{'accuracy': 0.9}}, got {numbers!r}.")
+    floats = {}
+    for name, value in numbers.items():
+        try:
+            floats[_fit_name(str(name))] = float(value.detach() if torch.is_tensor(value) else value)
+        except (TypeError, ValueError, RuntimeError) as error:
+            error.args = (f"The metric {name!r} must be one number, got {value!r:.60} ({error}).",)
+            raise
+    return floats
+
+
+def _fit_name(name: str) -> str:
+    r"""Escape the unprintable characters of a name, and shorten a long one.
+
+    >>> print(_fit_name("$\theta$"))
+    $\theta$
+    """
+    if name.isprintable() and len(name) <= _LONGEST_NAME:
+        return name
+    escaped = "".join(each if each.isprintable() else repr(each)[1:-1] for each in name)
+    half = _LONGEST_NAME // 2
+    fitted = escaped if len(escaped) <= _LONGEST_NAME else f"{escaped[:half]}…{escaped[-half:]}"
+    warn_once(log, f"A metric's name is unprintable or too long, so it is recorded as {fitted}")
+    return fitted
+
+
+def stack_ranks(evaluations: Sequence[Row]) -> dict[str, torch.Tensor]:
+    """Convert the ranks' metrics to one tensor per metric, with the values of the ranks that have reported it."""
+    names = dict.fromkeys(name for evaluation in evaluations for name in evaluation)
+    return {
+        name: torch.tensor([evaluation[name] for evaluation in evaluations if name in evaluation], dtype=torch.float64)
+        for name in names
+    }
+
+
+def merge(earlier: Row, later: Row, given: Collection[str], is_last: bool) -> Row:
+    """Return the one row of two calls at the same step. `given` are the keys that the later call has from the user.
+
+    The last row of a record also takes the later traffic and distance, as the loop may have averaged in between.
+
+    >>> merge({"seconds": 1, "bits": 8, "train/loss": 3}, {"seconds": 2, "bits": 16, "epoch": 1}, ["epoch"], True)
+    {'seconds': 1, 'bits': 16, 'train/loss': 3, 'epoch': 1}
+    """
+    row = dict(earlier)
+    for key, value in later.items():
+        is_renewed = is_last and key != "seconds" and not key.startswith("train/")
+        if key in given or key not in row or is_renewed:
+            row[key] = value
+    return row
+
+
+def differ(first: float, second: float, tolerance: float = 0.0) -> bool:
+    return not (math.isclose(first, second, rel_tol=tolerance) or (math.isnan(first) and math.isnan(second)))
+
+
+def name_metric(key: str) -> str:
+    """Return the name of the metric that a key of a row belongs to.
+
+    >>> name_metric("eval/worst/accuracy"), name_metric("train/loss")
+    ('accuracy', 'train/loss')
+    """
+    return key.split("/", 2)[2] if key.startswith("eval/") else key
