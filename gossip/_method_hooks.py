@@ -84,6 +84,7 @@ class Usage:
         generators: those of NumPy and Python that the formulas may draw from, once they have been looked for.
         has_failed_metrics: whether `metrics` has raised an error.
         placeholders: the variables that are made up until `start` has run, as they need gradients, draws or messages.
+        start_moves_models: whether `start` sets x, so that the training does not begin at the models of round 0.
     """
 
     reads_rate: bool = False
@@ -95,6 +96,7 @@ class Usage:
     generators: list[Any] | None = None
     has_failed_metrics: bool = False
     placeholders: frozenset[str] = frozenset()
+    start_moves_models: bool = False
 
 
 def get_usage(method: object) -> Usage:
