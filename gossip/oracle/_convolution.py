@@ -65,10 +65,10 @@ def convolve_and_pool(conv: nn.Conv2d, pool: nn.MaxPool2d, input: Any) -> Any:
 
 def _run_kernel(conv: Any, x: Any, pools: bool) -> Tensor | None:
     """Return the kernel's result, or None if torch must run, or is faster."""
-    if _PROCESSOR not in _OPTIONS or not _may_replace(conv) or not is_narrow(conv):
+    if _PROCESSOR not in _OPTIONS or is_intercepted(FastPooling):
         return None
     shape = _find_output_shape(conv, x, pools)
-    if shape is None or (library := LIBRARY.load()) is None:
+    if shape is None or not _may_replace(conv) or (library := LIBRARY.load()) is None:
         return None
     is_channels_last = pools or x.stride(1) == 1
     memory_format = torch.channels_last if is_channels_last else torch.contiguous_format
@@ -80,39 +80,43 @@ def _run_kernel(conv: Any, x: Any, pools: bool) -> Tensor | None:
 
 
 def _find_output_shape(conv: Any, x: Any, pools: bool) -> tuple[int, ...] | None:
-    """Return the shape of the kernel's result, or None if it does not cover these tensors."""
+    """Return the shape of the kernel's result, or None if it does not cover these tensors. The usual reasons come first."""
     weight, bias = conv.weight, conv.bias
-    if not (is_plain_batch(x) and _is_plain_parameter(weight, 4) and (bias is None or _is_plain_parameter(bias, 1))):
+    if type(x) is not Tensor or x.is_nested or x.ndim != 4 or weight.ndim != 4 or isinstance(conv.padding, str):
         return None
+    images, channels, *sides = x.shape
     outputs, inputs, rows, columns = weight.shape
     above, beside = conv.padding[0], conv.padding[-1]
-    if x.shape[1] != inputs or (bias is not None and len(bias) != outputs) or min(above, beside) < 0:
-        return None
-    height = x.shape[2] + 2 * above - rows + 1
-    width = x.shape[3] + 2 * beside - columns + 1
-    # With a short axis, the memory format may be ambiguous. Weights in the channels-last format would impose theirs.
-    if min(height, width, *x.shape[2:]) < 4 or min(rows, columns) < 3 or weight.stride(1) == 1:
+    height = sides[0] + 2 * above - rows + 1
+    width = sides[1] + 2 * beside - columns + 1
+    if (
+        min(height, width, *sides) < 4 or min(rows, columns) < 3
+    ):  # with a short axis, the memory format may be ambiguous
         return None
     if pools:
         height, width = height // 2, width // 2
     elif outputs > OUTPUTS or inputs * outputs > (PAIRS if outputs % 8 else PAIRS // 2):
         return None
-    if len(x) < IMAGES or math.prod(x.shape[1:]) not in SIZES or int(outputs * height * width) not in SIZES:
+    if images < IMAGES or channels * math.prod(sides) not in SIZES or int(outputs * height * width) not in SIZES:
         return None
-    if weight.numel() > WEIGHTS or not math.isfinite(weight.sum()):  # torch skips the padding, where 0 · ∞ is NaN
+    if not (is_narrow(conv) and is_plain_batch(x) and channels == inputs and min(above, beside) >= 0):
         return None
-    return len(x), outputs, height, width
+    if bias is not None and not (_is_plain_parameter(bias) and bias.shape == (outputs,)):
+        return None
+    # Weights in the channels-last format would impose it. torch skips the padding, where 0 · ∞ is NaN.
+    is_plain = _is_plain_parameter(weight) and weight.stride(1) != 1 and weight.numel() <= WEIGHTS
+    return (images, outputs, height, width) if is_plain and math.isfinite(weight.sum()) else None
 
 
-def _is_plain_parameter(p: Any, ndim: int) -> bool:
+def _is_plain_parameter(p: Any) -> bool:
     if type(p) not in (Tensor, nn.Parameter) or not p.is_cpu or p.dtype != torch.float32 or p.layout != torch.strided:
         return False
-    return p.ndim == ndim and p.is_contiguous()
+    return p.is_contiguous()
 
 
 def _may_replace(conv: nn.Conv2d) -> bool:
-    """Return whether torch would run its plain convolution in float32, without autograd and unobserved."""
-    if is_intercepted(FastPooling) or torch.is_grad_enabled() or torch.is_autocast_enabled("cpu"):
+    """Return whether torch would run its plain convolution in float32, without autograd."""
+    if torch.is_grad_enabled() or torch.is_autocast_enabled("cpu"):
         return False
     mkldnn = torch.backends.mkldnn
     if not (mkldnn.is_available() and mkldnn.enabled):  # other backends give other strides
