@@ -47,7 +47,7 @@ def is_narrow(layer: Any) -> TypeGuard[nn.Conv2d]:
     if type(layer) is not nn.Conv2d or layer.in_channels > INPUTS:
         return False
     is_basic = layer.groups == 1 and is_square(layer.stride, 1) and is_square(layer.dilation, 1)
-    return is_basic and layer.padding_mode == "zeros" and not isinstance(layer.padding, str)
+    return is_basic and layer.padding_mode == "zeros" and type(layer.padding) is tuple
 
 
 def convolve(conv: nn.Conv2d, input: Any) -> Any:
@@ -82,7 +82,7 @@ def _run_kernel(conv: Any, x: Any, pools: bool) -> Tensor | None:
 def _find_output_shape(conv: Any, x: Any, pools: bool) -> tuple[int, ...] | None:
     """Return the shape of the kernel's result, or None if it does not cover these tensors. The usual reasons come first."""
     weight, bias = conv.weight, conv.bias
-    if type(x) is not Tensor or x.is_nested or x.ndim != 4 or weight.ndim != 4 or isinstance(conv.padding, str):
+    if type(x) is not Tensor or x.is_nested or x.ndim != 4 or weight.ndim != 4 or type(conv.padding) is not tuple:
         return None
     images, channels, *sides = x.shape
     outputs, inputs, rows, columns = weight.shape

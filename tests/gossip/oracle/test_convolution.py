@@ -159,6 +159,13 @@ def test_the_padding_may_have_any_form_that_torch_takes(form, convolutions):
     assert convolutions
 
 
+@pytest.mark.parametrize(("name", "value"), [("padding", 1), ("padding", "same"), ("stride", 2), ("dilation", 2)])
+def test_a_layers_options_may_be_set_later(name, value):
+    conv = nn.Conv2d(1, 4, 3)
+    setattr(conv, name, value)
+    assert_equal(convolve(conv, IMAGES), conv(IMAGES))
+
+
 @pytest.mark.parametrize(
     "pool", [nn.MaxPool2d(3), nn.MaxPool2d(2, 1), nn.MaxPool2d(2, ceil_mode=True), nn.MaxPool2d(2, return_indices=True)]
 )
