@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 
-from tests.benchmarks import engine, lenet_job, main_job, plain_gossip, wire
+from tests.benchmarks import cnn_jobs, engine, lenet_job, main_job, plain_gossip, wire
 from tests.benchmarks.harness import Row, compared
 
 
@@ -55,6 +55,17 @@ def test_lenet_job_fails_unless_the_plain_loop_reaches_its_loss(monkeypatch):
     monkeypatch.setattr(lenet_job, "RATE", 1.0)
     with pytest.raises(AssertionError, match="different losses"):
         lenet_job.take_turns(sides, 1)
+
+
+@pytest.mark.integration
+def test_a_cnn_job_fails_unless_the_plain_loop_finds_its_losses(tmp_path):
+    data = torch.rand(64, 1, 28, 28), torch.arange(64) % 10
+    job = cnn_jobs.Job(cnn_jobs.Plan(cnn_jobs.Small, 0.4, n=3, rounds=1, images=64), data, tmp_path)
+    threads = torch.get_num_threads()
+    assert len(job.compare(time.process_time, threads, turns=1)) == 1
+    job.images = 1 - job.images
+    with pytest.raises(AssertionError, match="different losses"):
+        job.compare(time.process_time, threads, turns=1)
 
 
 def test_operators_per_round_leave_out_the_set_up():

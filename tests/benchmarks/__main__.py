@@ -22,6 +22,7 @@ GROUPS = (
     "algorithms",
     "asynchronous",
     "cluster",
+    "cnn_jobs",
     "collective_memory",
     "comparing",
     "compiled",

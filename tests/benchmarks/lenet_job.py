@@ -99,7 +99,7 @@ def rows(job: str = JOB, turns: int = 3) -> Iterator[Row]:
     options = f"{job} n=16"
     sides = partial(run_job, options), make_plain_loop(options)
     ratio, detail = divide(*take_turns([partial(side, time.process_time, 1) for side in sides], turns))
-    yield at_most("LeNet, 16 workers, one thread: processor time", PLAIN, ratio, 0.85, detail)
+    yield at_most("LeNet, 16 workers, one thread: processor time", PLAIN, ratio, 0.45, detail)
 
     options = f"{job} n=8"
     ours, plain = partial(run_job, options, time.perf_counter), partial(make_plain_loop(options), time.perf_counter)
