@@ -4,6 +4,7 @@ import argparse
 import math
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ import torch
 import experiments
 import gossip
 import graphs
-from experiments.record import records, writing
+from experiments.record import recorder, records, writing
 from experiments.record.reporting import progress
 from tests.support import launch, script, values
 
@@ -217,6 +218,26 @@ def _resume_live_record(rank, size, store, folder, is_old):
 def test_a_live_record_resumes_with_its_way_to_count_rounds(is_old, rounds, tmp_path):
     values(launch(_resume_live_record, 2, tmp_path, tmp_path / "run", is_old))
     assert (column("round", tmp_path / "run"), column("epoch", tmp_path / "run")) == (rounds, [1, 2])
+
+
+def _take_turns_being_slow(rank, size, store, folder):
+    now = 0
+    recorder.time = SimpleNamespace(perf_counter=lambda: now)
+    transport = gossip.connect(rank, size, store)
+    sgd = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))])
+    optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(2), transport=transport, local_steps=2)
+    with experiments.Recorder(optimizer, folder) as record:
+        for slow_rank in (1, 0, 1):
+            now += 10 if rank == slow_rank else 1
+            optimizer.step()
+            record.log(loss=1)
+    gossip.disconnect()
+
+
+@pytest.mark.integration
+def test_seconds_follow_the_slowest_rank(tmp_path):
+    values(launch(_take_turns_being_slow, 2, tmp_path, tmp_path / "run"))
+    assert column("seconds", tmp_path / "run") == [10, 20, 30]
 
 
 def test_a_namespace_gets_a_warning_and_splits_no_seeds(wrap, caplog):
