@@ -27,7 +27,7 @@ USE_SAMPLES = (
 class _Indices(Tensor):
     """NumPy would read a plain tensor of one index as an int, and so drop the axis of the batch."""
 
-    __torch_function__: Any = torch._C._disabled_torch_function_impl
+    __torch_function__: Any = torch.nn.Parameter.__torch_function__  # so operators return plain tensors
 
     def __index__(self) -> int:
         raise TypeError("j is a tensor of indices. For a list, write [data[k] for k in j.tolist()]")
