@@ -185,3 +185,19 @@ def test_nodes_from_1_beside_a_built_in_graph_get_no_warning(caplog):
     assert not caplog.records
     graphs.cycle([from_1, nx.complete_graph(4)])  # snapshots, in which the node 4 has replaced the node 0
     assert "the node '0'" in caplog.text
+
+
+def test_tables_in_changing_orders_are_made_once_for_each_round():
+    W = pd.DataFrame(weights(nx.cycle_graph(4), range(4)), index=list("abcd"), columns=list("abcd"))
+    random = np.random.default_rng(0)  # a further call would change all later rounds
+    made = []
+
+    def make(k):
+        made.append(k)
+        order = random.permutation(4)
+        return W.iloc[order, order]
+
+    schedule = graphs.Schedule(4, make, None)
+    for k in range(200):
+        schedule(k)
+    assert made == list(range(200))
