@@ -63,11 +63,11 @@ def count_missed_steps(algorithm: Any, state: Any, count: int | Tensor) -> None:
         state.steps.add_(torch.where(state.steps > 0, MISSED, -MISSED) * count)
 
 
-def restart_shared_count(algorithm: Any, state: Any) -> None:
-    """Let a `Method`'s shared draws count from 1 after a round, for workers that do not know each other's numbers of steps."""
+def restart_shared_count(algorithm: Any, state: Any, common_steps: int) -> None:
+    """Let a `Method`'s shared draws count on from the steps that all workers have in common, as none knows the others' extra steps."""
     if is_method(algorithm) and algorithm.steps_locally and state.steps[0] > 0:
         own = state.steps % MISSED
-        state.steps.copy_(own + (1 - own) % MISSED * MISSED)
+        state.steps.copy_(own + (1 + common_steps - own) % MISSED * MISSED)
 
 
 @dataclasses.dataclass

@@ -88,6 +88,22 @@ def test_loops_with_an_interval_share_the_draws_of_each_rounds_first_step():
     assert len(set(slow)) == 3
 
 
+def test_interval_that_ends_with_each_step_has_the_draws_of_plain_rounds():
+    def list_draws(**options):
+        def work(transport):
+            x, optimizer = wrap(transport, **options)
+            draws = []
+            for _ in range(4):
+                x.sum().backward()
+                optimizer.step()
+                draws.append(x.tolist())
+            return draws
+
+        return wrapped_in_threads(2, work)
+
+    assert list_draws(interval=1e-9) == list_draws()
+
+
 @pytest.mark.parametrize(
     ("options", "columns", "expected"),
     [
