@@ -64,7 +64,7 @@ def count_missed_steps(algorithm: Any, state: Any, count: int | Tensor) -> None:
 
 
 def restart_shared_count(algorithm: Any, state: Any, common_steps: int) -> None:
-    """Let a `Method`'s shared draws count on from the steps that all workers have in common, as none knows the others' extra steps."""
+    """Let a `Method`'s shared draws count on from the steps that all workers take, as none knows the others' extra steps."""
     if is_method(algorithm) and algorithm.steps_locally and state.steps[0] > 0:
         own = state.steps % MISSED
         state.steps.copy_(own + (1 + common_steps - own) % MISSED * MISSED)
