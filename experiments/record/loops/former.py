@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from experiments.record import records, tracking, wandb_summary, workers
+from experiments.record import records, tracking, wandb_summary, workers, writing
 from experiments.record.loops.rows import Row, name_metric
 
 _CUT = f"cut.{records.METRICS}"
@@ -39,10 +39,12 @@ def move_aside(folder: Path) -> None:
 
 
 def cut(folder: Path, rows: Sequence[Row], reached: float) -> list[Row]:
-    """Return the rows up to the round `reached`. If there are later ones, copy the record's file, and say so."""
+    """Return the rows up to the round `reached`. If there are later ones, add them to the file of cut rows, and say so."""
     if later := [row for row in rows if row["round"] > reached]:
-        (folder / _CUT).unlink(missing_ok=True)
-        shutil.copyfile(folder / records.METRICS, folder / _CUT)
+        with open(
+            folder / _CUT, "ab", opener=lambda name, flags: os.open(name, flags | writing._NOFOLLOW, 0o666)
+        ) as file:
+            file.writelines(map(writing._encode_line, later))
         keys = (key for row in later for key in row if key.startswith(("eval/", "train/")) and key not in _AUTOMATIC)
         log.warning(
             "The training continues from a state of round %g, so its steps replace the record's later rows, up to round %g "

@@ -44,12 +44,20 @@ def count_rounds(optimizer: Wrapped, counts: Counts, own_steps: bool = False) ->
 class LoopRecord:
     """Begins or continues the record in `folder`, and keeps one row for each round in it and in the tracker.
 
+    A continued record loses its rows after the present round. With `keeps_later_rows`, they stay until `rewind`.
+
     Attributes:
         counts_own_steps: whether the rounds are the steps of rank 0, as in a live record from before 0.19.0.
     """
 
     def __init__(
-        self, optimizer: Wrapped, folder: Path, track: str, user_config: Mapping[str, Any], counts: Counts
+        self,
+        optimizer: Wrapped,
+        folder: Path,
+        track: str,
+        user_config: Mapping[str, Any],
+        counts: Counts,
+        keeps_later_rows: bool,
     ) -> None:
         self._folder = folder.resolve()  # Hydra may change the working directory before the record ends
         self._track = track
@@ -75,7 +83,8 @@ class LoopRecord:
                 former_header = run.header
                 settings.warn_of_changes(run, self._config)
                 self.counts_own_steps = optimizer.clock == "live" and not run.header.get("mean_rounds")
-                begun = former.cut(self._folder, run.rows, count_rounds(optimizer, counts, self.counts_own_steps))
+                reached = count_rounds(optimizer, counts, self.counts_own_steps)
+                begun = list(run.rows) if keeps_later_rows else former.cut(self._folder, run.rows, reached)
             elif has_former:
                 former.move_aside(self._folder)
         if optimizer.clock == "live":

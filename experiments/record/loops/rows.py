@@ -55,14 +55,17 @@ def stack_ranks(evaluations: Sequence[Row]) -> dict[str, torch.Tensor]:
 def merge(earlier: Row, later: Row, given: Collection[str], is_last: bool) -> Row:
     """Return the one row of two calls at the same step. `given` are the keys that the later call has from the user.
 
-    The last row of a record also takes the later traffic and distance, as the loop may have averaged in between.
+    The last row of a record also takes the later traffic, as the loop may have averaged in between. Its distance changes only
+    along with an evaluated metric: a test under a new name may be of other weights.
 
     >>> merge({"seconds": 1, "bits": 8, "train/loss": 3}, {"seconds": 2, "bits": 16, "epoch": 1}, ["epoch"], True)
     {'seconds': 1, 'bits': 16, 'train/loss': 3, 'epoch': 1}
     """
     row = dict(earlier)
+    is_evaluated_again = any(key.startswith("eval/") and key in earlier for key in given)
+    kept = ("seconds",) if is_evaluated_again else ("seconds", "consensus/distance")
     for key, value in later.items():
-        is_renewed = is_last and key != "seconds" and not key.startswith("train/")
+        is_renewed = is_last and key not in kept and not key.startswith("train/")
         if key in given or key not in row or is_renewed:
             row[key] = value
     return row

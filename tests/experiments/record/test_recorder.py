@@ -1,6 +1,7 @@
 """A loop of one's own writes the record of the command."""
 
 import argparse
+import json
 import math
 import os
 from pathlib import Path
@@ -128,6 +129,58 @@ def test_training_on_from_an_earlier_state_replaces_the_later_rows(algorithm, wr
     (warning,) = caplog.messages
     assert "up to round 8 (train/loss)" in warning
     assert '"round": 8' in Path("run/cut.metrics.jsonl").read_text()
+
+
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD, gossip.ADPSGD], ids=["lockstep", "live"])
+def test_a_later_script_tests_the_best_state_and_drops_no_row(algorithm, wrap, caplog):
+    optimizer, step = wrap(algorithm())
+    with experiments.Recorder(optimizer, "run") as record:
+        for number in (1, 2, 3):
+            step()
+            record.log(loss=number)
+            gossip.save(f"{number}.pt", optimizer)
+    optimizer, step = wrap(algorithm())
+    gossip.load("2.pt", optimizer)
+    with experiments.Recorder(optimizer, "run") as record:
+        record.log({"test": 0.5})
+    assert (column("train/loss"), column("eval/average/test"), caplog.messages) == ([1, 2, 3], [None, 0.5, None], [])
+    with experiments.Recorder(optimizer, "run") as record:
+        step(2)
+        record.log(loss=9)
+    assert (column("round"), column("train/loss")) == ([1, 2, 4], [1, 2, 9])
+
+
+def test_each_rollback_keeps_the_rows_that_it_cuts(wrap):
+    optimizer, step = wrap()
+    gossip.save("start.pt", optimizer)
+    with experiments.Recorder(optimizer, "run") as record:
+        for fold in range(3):
+            gossip.load("start.pt", optimizer)
+            step()
+            record.log(loss=fold)
+    cut = [json.loads(line).get("train/loss") for line in Path("run/cut.metrics.jsonl").read_text().splitlines()]
+    assert (cut, column("train/loss")) == ([0, 1], [2])
+
+
+def _test_the_best_weights(rank, size, store, folder):
+    transport = gossip.connect(rank, size, store)
+    x = torch.nn.Parameter(torch.zeros(1))
+    sgd = torch.optim.SGD([x], lr=1)
+    optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(2), transport=transport, local_steps=2)
+    with experiments.Recorder(optimizer, folder) as record:
+        x.grad = torch.tensor([4.0 * rank])
+        optimizer.step()
+        record.log(loss=1)
+        torch.nn.init.ones_(x)
+        record.log({"test": 0.5})
+    gossip.disconnect()
+
+
+@pytest.mark.integration
+def test_a_test_of_other_weights_keeps_the_distance_of_the_training(tmp_path):
+    values(launch(_test_the_best_weights, 2, tmp_path, tmp_path / "run"))
+    (row,) = records.read(tmp_path / "run").rows
+    assert (row["consensus/distance"], row["eval/average/test"]) == (4, 0.5)
 
 
 def test_a_test_of_a_state_without_a_row_lets_no_axis_run_backwards(wrap):
@@ -352,3 +405,15 @@ record.log(loss=1)
 def test_a_status_says_only_what_the_recorder_knows(end, ends, tmp_path):
     _, output = script(TWO_RUNS + end, tmp_path, str(tmp_path))
     assert [read_end(tmp_path / name) for name in ("first", "second")] == ends, output
+
+
+@pytest.mark.integration
+def test_sigterm_calls_the_close_of_a_subclass(tmp_path):
+    code = """class Mine(experiments.Recorder):
+    def close(self):
+        open("closed", "w").close()
+        super().close()
+mine = Mine(second, "mine")
+train_until_sigterm(second)"""
+    _, output = script(TWO_RUNS + code, tmp_path, str(tmp_path))
+    assert (read_end(tmp_path / "mine"), (tmp_path / "closed").exists()) == ("interrupted", True), output

@@ -189,5 +189,5 @@ def test_cells_and_curves_are_the_means_of_the_loops_own_lists(study, method):
 def test_the_only_warnings_are_those_of_the_resumes(study):
     _, ((_, said), (_, said_by_other)) = study
     beginnings = [" ".join(text.split()[:2]) for text in said]
-    assert beginnings == ["The training", "Resuming from"] * len(METHODS), said
+    assert beginnings == ["Resuming from", "The training"] * len(METHODS), said
     assert said_by_other == []
