@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from experiments.record import records, tracking, wandb_summary, workers, writing
-from experiments.record.loops.rows import Row, name_metric
+from experiments.record.loops.rows import AUTOMATIC, Row, name_metric
 
 _CUT = f"cut.{records.METRICS}"
 _FILES = (records.METRICS, records.RUN, workers.NAME, _CUT)
 _TRACKED = (tracking.ONLINE_ID, wandb_summary.ABANDONED_IDS, tracking.tensorboard.FOLDER)
-_AUTOMATIC = ("train/lr", "train/seconds_waited")
 log = logging.getLogger("gossip")
 
 
@@ -45,7 +44,7 @@ def cut(folder: Path, rows: Sequence[Row], reached: float) -> list[Row]:
             folder / _CUT, "ab", opener=lambda name, flags: os.open(name, flags | writing._NOFOLLOW, 0o666)
         ) as file:
             file.writelines(map(writing._encode_line, later))
-        keys = (key for row in later for key in row if key.startswith(("eval/", "train/")) and key not in _AUTOMATIC)
+        keys = (key for row in later for key in row if key.startswith(("eval/", "train/")) and key not in AUTOMATIC)
         log.warning(
             "The training continues from a state of round %g, so its steps replace the record's later rows, up to round %g "
             "(%s). These stay in %s.",

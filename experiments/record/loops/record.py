@@ -64,6 +64,7 @@ class LoopRecord:
         self._config = settings.describe_config(optimizer, user_config)
         self._varied = [f"{key}={value}" for key, value in flatten_config(describe_object(user_config)).items()]
         self.counts_own_steps = False
+        self._given_at: dict[str, float] = {}  # the round in which the user has last given each key
         settings.warn_of_namespaces(user_config)
         header = settings.make_header(optimizer, self._config)
         has_stepped = any(map(any, counts))
@@ -108,13 +109,15 @@ class LoopRecord:
         """Write an evaluation, or add it to the row that its round has. `given` are its keys that come from the user."""
         round = evaluation["round"]
         earlier = self._find_latest_row(round)
+        repeated = [key for key in given if key not in rows.AUTOMATIC or self._given_at.get(key) == round]
+        self._given_at |= dict.fromkeys(given, round)
         row = Evaluation(evaluation)
         if round < self._writer.last.get("round", 0):  # a test of an earlier state: the seconds must not run backwards
             row["seconds"] = earlier.get("seconds", 0.0)
         if earlier.get("round") == round:
             if not any(key not in earlier or rows.differ(earlier[key], evaluation[key]) for key in given):
                 return
-            self._warn_of_replaced(earlier, evaluation, given)
+            self._warn_of_replaced(earlier, evaluation, repeated)
             row = Evaluation(rows.merge(earlier, evaluation, given, is_last=round == self._writer.last["round"]))
         row._gradients_per_step = gradients_per_step
         self._writer.replace_row(row)

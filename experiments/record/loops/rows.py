@@ -10,6 +10,7 @@ import torch
 from gossip._utils.once import warn_once
 
 Row = dict[str, float]
+AUTOMATIC = ("train/lr", "train/seconds_waited")  # the training metrics that a row has unasked
 _LONGEST_NAME = 180  # characters, which leaves room for a prefix such as eval/average/ in a record's key
 log = logging.getLogger("gossip")
 

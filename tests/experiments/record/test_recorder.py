@@ -110,6 +110,18 @@ def test_a_second_value_replaces_the_first_with_one_warning_for_its_name(wrap, c
     assert [text.split("value of ")[1].split(".")[0] for text in caplog.messages] == ["train/loss", "accuracy"]
 
 
+def test_the_users_rate_replaces_the_automatic_one_without_a_warning(wrap, caplog):
+    optimizer, step = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        for lr in (7, 8):
+            step()
+            record.log(loss=1)
+            record.log(lr=lr)
+        assert (column("train/lr"), caplog.messages) == ([7, 8], [])
+        record.log(lr=9)
+    assert "already has a value of train/lr" in caplog.text
+
+
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.ADPSGD()], ids=["lockstep", "live"])
 def test_training_on_from_an_earlier_state_replaces_the_later_rows(algorithm, wrap, caplog):
     optimizer, step = wrap(algorithm)
