@@ -31,11 +31,16 @@ def edges(trials: Sequence[Trial]) -> list[str]:
     return keys
 
 
+def is_highest(trials: Sequence[Trial], key: str) -> bool:
+    """Return whether the best value of a numeric option is the highest one tried."""
+    return all(t.point[key] <= trials[0].point[key] for t in trials if is_number(t.point.get(key)))
+
+
 def advise(trials: Sequence[Trial], space: Mapping[str, Values], ignored: Collection[str] = ()) -> list[str]:
     """Advise a wider range or more trials for each option whose best value is the lowest or highest one tried.
 
     A wider range helps only if the value is near the range's end, too. Otherwise the trials have not reached that end.
-    The method does not read the options that are `ignored`.
+    The options that are `ignored` get no advice.
 
     >>> trials = [Trial((), {"lr": lr}, 9, 0.5) for lr in (1.1, 0.3, 0.1)]
     >>> [advise(trials, {"lr": (0.05, high, True)}) for high in (1.2, 3)]
@@ -47,15 +52,15 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values], ignored: Collec
             continue
         best = trials[0].point[key]
         values = space.get(key, [])
-        is_highest = all(t.point[key] <= best for t in trials if is_number(t.point.get(key)))
+        upwards = is_highest(trials, key)
         if isinstance(values, list):
-            beyond = [value for value in values if is_number(value) and (value > best if is_highest else value < best)]
+            beyond = [value for value in values if is_number(value) and (value > best if upwards else value < best)]
             at_end = not beyond
-        elif is_highest:
+        elif upwards:
             at_end = best >= value_at(values, 1 - NEAR)
         else:
             at_end = best <= value_at(values, NEAR)
-        caveat = f"the tuned {key} is the {'highest' if is_highest else 'lowest'} value that the search tried"
+        caveat = f"the tuned {key} is the {'highest' if upwards else 'lowest'} value that the search tried"
         if not at_end:
             advice.append(Caveat(f"{key}: at the edge of the values tried, increase trials=", caveat))
         elif best != 0:

@@ -62,6 +62,21 @@ def test_collapsed_winner_gets_no_advice_to_widen_the_range(final, said, tmp_pat
     assert "train longer" not in text
 
 
+def test_collapsed_winner_at_the_lowest_value_is_advised_lower_values_and_no_further_full_trials(tmp_path, monkeypatch):
+    def measure(options, rounds, *_):
+        gamma = float(next(word for word in options if word.startswith("algorithm.gamma=")).partition("=")[2])
+        return gamma if rounds < 30 else 200 * gamma
+
+    monkeypatch.setattr(tune, "run_quietly", lambda *job: (measure(*job), []))
+    monkeypatch.setattr(tune, "attach_caveats", lambda results, printed: (value for value, _ in results))
+    text = search(*CHOCO, "rounds=30", "over={algorithm.gamma: [0.8,0.9,1]}", f"out={tmp_path}")
+    assert "algorithm.gamma=0.8   algorithm.gamma: at the end of its range, widen it" in text
+    assert "the tuned algorithm.gamma is the lowest value" in (tmp_path / "all.yaml").read_text()
+    assert "2 more ran in full" in text
+    assert "scored 0.8 earlier" in text
+    assert "halving=false" not in text
+
+
 @pytest.mark.integration
 def test_printed_commands_train_and_compare_the_values_of_the_last_search(here):
     def follow(rates):
