@@ -306,10 +306,11 @@ def test_a_methods_option_is_swept_and_tuned_without_a_loss():
 def test_a_target_below_the_rounding_of_the_loss_is_not_reached(dtype, spread, is_reached):
     centers = (1 + spread * torch.arange(4.0)).to(dtype)
     problem = Problem(lambda x, i: (x - centers[i]).square().sum() / 2, 4, centers[:1] * 0, optimum=centers.mean())
-    result = run(problem, lr=0.3, rounds=50, evaluate_every=2, evaluate_workers=False)
-    text = compare([result], target=1e-11)[1]
-    assert ("never" not in text) == is_reached
-    assert ("Give x0 and the data in float64" not in text) == is_reached
+    result = run(problem, algorithm="gradient_tracking", graph="complete", lr=0.3, rounds=60, evaluate_every=4)
+    for models in ("average", "mean", "worst", "best"):
+        text = compare([result], y=f"eval/{models}/suboptimality", target=1e-11)[1]
+        assert ("never" not in text) == is_reached
+        assert ("Give x0 and the data in float64" not in text) == is_reached
 
 
 def test_l1_gets_a_caveat_and_the_optimum_no_blame():
