@@ -2,6 +2,7 @@
 
 import random
 import re
+from enum import Enum
 from functools import partial
 from pathlib import Path
 
@@ -241,6 +242,31 @@ def test_data_that_no_hash_covers_get_a_caveat_by_their_first_loss():
     assert UNRANKED in compare([first, run(hide(3), rounds=1, algorithm="extra")])[1]
     same = [run(hide(1), rounds=1, seed=seed, init=init) for seed, init in enumerate(["common", *["independent"] * 2])]
     assert not re.search("different (losses|problems)", compare([first, *same])[1])
+
+
+def test_a_function_gets_torchs_dtypes_as_they_are():
+    def line(dtype=torch.float64):
+        return Problem(lambda x, i: (x - i).square().sum(), 2, torch.zeros(1, dtype=dtype))
+
+    runs = sweep(line, over={"task.dtype": [torch.float32, torch.float64]})
+    assert [result.models.dtype for result in runs] == [torch.float32, torch.float64]
+    sizes, text = compare([*runs, run(line, rounds=2)])
+    assert sizes == [1, 2]
+    assert "dtype=float32" in text
+
+
+Weight = Enum("Weight", ["light", "strong"])
+
+
+@pytest.mark.parametrize("values", [[Path("light"), Path("strong")], list(Weight)])
+def test_paths_and_enums_tell_problems_apart(values):
+    runs = [
+        run(lambda source: penalized(len(source.name)), source=each, seed=k, rounds=1) for k, each in enumerate(values)
+    ]
+    sizes, text = compare(runs)
+    assert sizes == [1, 1]
+    assert "source=strong" in text
+    assert UNRANKED in text
 
 
 def test_a_function_gets_the_number_of_workers_or_gives_it():
