@@ -47,7 +47,7 @@ def test_main_job_fails_if_a_script_does_other_work(monkeypatch, dtype):
 
 @pytest.mark.integration
 def test_lenet_job_fails_unless_the_plain_loop_reaches_its_loss(monkeypatch):
-    options = "task=digits n=3 rounds=3 optimizer.lr=0.1 track=off progress=false"
+    options = f"task=digits n=3 rounds=3 optimizer.lr={lenet_job.RATE} track=off progress=false"
     threads = torch.get_num_threads()
     sides = partial(lenet_job.run_job, options), lenet_job.make_plain_loop(options)
     sides = [partial(side, time.process_time, threads) for side in sides]

@@ -30,7 +30,7 @@ from experiments.runners.building import build
 
 from .harness import Row, at_most, reported
 
-RATE = 0.1
+RATE = 0.03  # at 0.1, the training amplifies the sides' differences in rounding to 0.3 % of the loss
 JOB = f"task=fashion task/model=lenet optimizer.lr={RATE} rounds=25 track=off progress=false"
 PLAIN = "a plain loop"
 Clock = Callable[[], float]
@@ -86,7 +86,7 @@ def take_turns(sides: list[Callable[[], tuple[float, float]]], turns: int) -> li
     """Return each side's seconds in each turn. All sides must reach the same loss."""
     results = [[side() for side in sides] for _ in range(turns)]
     losses = [loss for turn in results for _, loss in turn]
-    assert math.isclose(min(losses), max(losses), rel_tol=1e-4), f"the sides reach different losses: {losses}"
+    assert math.isclose(min(losses), max(losses), rel_tol=1e-5), f"the sides reach different losses: {losses}"
     return [[seconds for seconds, _ in side] for side in zip(*results)]
 
 
