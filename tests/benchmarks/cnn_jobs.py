@@ -50,7 +50,7 @@ PLANS = {
     "built-in LeNet": Plan(None, 0.35),
     "hand-written LeNet": Plan(Handmade, 0.5),
     "FedAvg's small CNN": Plan(Small, 0.4),
-    "McMahan's CNN": Plan(McMahan, 0.45, n=4, rounds=2, tested_models=1, images=1000),
+    "McMahan's CNN": Plan(McMahan, 0.45, n=4, rounds=8, tested_models=1, images=1000),
 }
 
 
