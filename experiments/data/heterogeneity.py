@@ -95,7 +95,8 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
         limit: the number of samples that fit in memory at once.
     """
     if not supports(task, HasBatches) or isinstance(task.batches, LazyBatches):
-        return task.gradient(x, torch.tensor([worker]), 0)[0][0].cpu().double()
+        result = task.gradient(x, torch.tensor([worker]), 0)
+        return (result if isinstance(result, Tensor) else result[0])[0].cpu().double()
     rule, fits = task._loss_rule if isinstance(task, Supervised) else (None, True)
     task = cast("Any", copy.copy(task))
     part = task.partition[worker]

@@ -67,7 +67,8 @@ def _make_timer(k: int, config: RunConfig, transport: gossip.Transport, seconds:
         start = time.perf_counter()
         done = 0
         while time.perf_counter() - start < 3 * seconds:
-            g, _ = setup.task.gradient(z, workers, done)
+            result = setup.task.gradient(z, workers, done)
+            g = result if isinstance(result, torch.Tensor) else result[0]
             worker.step(lambda x, g=g: g, z)
             done += 1
             if done % steps == 0:

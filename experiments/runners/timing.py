@@ -37,7 +37,8 @@ def steps(
     times = []
 
     def oracle(x: torch.Tensor, step: int) -> torch.Tensor:
-        return task.gradient(x, workers, step)[0]
+        result = task.gradient(x, workers, step)
+        return result if isinstance(result, torch.Tensor) else result[0]
 
     with torch.no_grad():
         state = algorithm.init(task.initial()[None].clone(), net)

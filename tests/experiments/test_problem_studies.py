@@ -15,6 +15,7 @@ import gossip
 import graphs
 from experiments import train
 from experiments.config.options import make_config
+from experiments.data.heterogeneity import heterogeneity
 from experiments.record import records
 from gossip import Problem
 from tests.support import sampled_problems, slow_unless
@@ -146,6 +147,16 @@ def test_live_workers_begin_at_their_starts_and_finish(method):
     _, record = train_in_processes(f"rounds=200 optimizer.lr=0.01 launch=workers clock=live {method}")
     assert_same(record.rows[0]["eval/worst/loss"], Twin().evaluate(torch.from_numpy(STARTS))["loss"].max())
     assert record.complete
+
+
+@pytest.mark.slow
+def test_live_workers_need_no_loss():
+    _, record = train_in_processes("task.form=no_loss rounds=50 launch=workers clock=live algorithm=adpsgd")
+    assert record.complete
+
+
+def test_the_heterogeneity_needs_no_loss():
+    assert heterogeneity(make("no_loss")) == pytest.approx(heterogeneity(make()))
 
 
 class Full(gossip.Method):
