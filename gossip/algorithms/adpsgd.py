@@ -29,8 +29,8 @@ class ADPSGD(DPSGD):
     applies the gradient. That gradient was taken at x̂_i, the model that the worker had when it began to compute. The graph must
     be undirected and connected. A message is one model.
 
-    This is `DPSGD` under another clock, with the same results and checkpoints. `simulate` runs it with
-    `clock=gossip.Asynchronous()`, unless you pass such a clock with other options. `wrap` runs it with `clock="live"`, and
+    `DPSGD` under an asynchronous clock is the same method, with the same results and checkpoints. `simulate` runs this class
+    with `clock=gossip.Asynchronous()`, unless you pass such a clock with other options. `wrap` runs it with `clock="live"`, and
     returns a `LiveOptimizer`.
 
     Args:
