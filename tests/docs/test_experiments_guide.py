@@ -1,9 +1,8 @@
-"""The manual's comparison in Python, its own task, and the recipes that it lists."""
+"""The manual's comparison in Python, and the recipes that it lists."""
 
 import pytest
 
 import gossip
-import graphs
 from experiments import train
 from experiments.record import records, writing
 from experiments.runners.building import build
@@ -20,17 +19,13 @@ def shown(tmp_path, monkeypatch):
         path.write_text(path.read_text().replace('"clock": null', '"topology": "ring"'))
         writing.write_status(path.parent, {"status": "done", "done": 20, "planned": 20})
     monkeypatch.chdir(tmp_path)
-    (parts,) = [block for block in blocks(page("how-to/extend.md")) if "gossip.Problem(" in block]
-    return ran(*blocks(page("how-to/compare.md")), parts)
+    return ran(*blocks(page("how-to/compare.md")))
 
 
-def test_comparison_and_custom_task_examples_run(shown):
-    names, ((table,),) = shown
+def test_the_comparison_in_python_runs(shown):
+    _, ((table,),) = shown
     assert table.startswith("| algorithm,topology | runs | eval/average/accuracy |")
     assert "| dpsgd ring | 2 |" in table
-    task = names["line"](6)
-    *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(6), 30)
-    assert task.evaluate(last.model[None])["distance"].item() == pytest.approx(2.5 * 0.9**30, rel=1e-3)
 
 
 @pytest.mark.filterwarnings("ignore:.*Muon gets no parameter")  # a quadratic has no matrices

@@ -115,9 +115,8 @@ def test_the_sweep_prints_the_table(tmp_path, monkeypatch, capsys):
     printed = capsys.readouterr().out
     *table, shared, of_adpsgd, of_one_row = TABLE.splitlines()
     assert not find_stale_cells("\n".join(table), printed), printed
-    assert printed.splitlines()[len(table)].startswith(shared.removesuffix("…"))
-    assert printed.splitlines()[-3].startswith(of_adpsgd.removesuffix("…"))
-    assert printed.splitlines()[-2] == of_one_row  # the last line says where the figure is
+    assert re.fullmatch(".*".join(map(re.escape, shared.split("…"))), printed.splitlines()[len(table)])
+    assert printed.splitlines()[-3:-1] == [of_adpsgd, of_one_row]  # the last line says where the figure is
 
 
 @pytest.mark.integration
