@@ -17,6 +17,8 @@ from experiments import train
 from experiments.config.options import make_config
 from experiments.data.heterogeneity import heterogeneity
 from experiments.record import records
+from experiments.runners import timing
+from experiments.runners.building import build
 from gossip import Problem
 from tests.support import sampled_problems, slow_unless
 from tests.support.sampled_problems import FORMS, RING, SEED, STARTS, UNEQUAL, M, N, Twin, family, make
@@ -157,6 +159,11 @@ def test_live_workers_need_no_loss():
 
 def test_the_heterogeneity_needs_no_loss():
     assert heterogeneity(make("no_loss")) == pytest.approx(heterogeneity(make()))
+
+
+def test_steps_are_timed_without_a_loss():
+    setup = build(make_config([f"task={FILE}:named", "task.form=no_loss"]))
+    assert len(timing.steps(setup, 0, seconds=0)) == 10
 
 
 class Full(gossip.Method):
