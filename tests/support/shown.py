@@ -11,7 +11,9 @@ def check_records(folder):
     for run in runs:
         assert run.complete, run.status
         if "eval/average/accuracy" not in run.rows[-1]:  # a `gossip.Problem`
-            assert run.rows[-1]["eval/average/gradient_norm"] < 1e-4, run.status.get("overrides")
+            first, *_, last = (row["eval/average/gradient_norm"] for row in run.rows)
+            has_minibatches = run.header["setup"]["task"]["_size"]  # their noise remains at a constant rate
+            assert last < (0.05 * first if has_minibatches else 1e-4), run.status.get("overrides")
             continue
         reached = {key: run.rows[-1][key] for key in LEAST}
         assert all(reached[key] >= LEAST[key] for key in LEAST), (run.status.get("overrides"), reached)
