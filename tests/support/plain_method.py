@@ -45,6 +45,7 @@ class Worker:
     def restart(self):
         self.is_first = True
         self.calls = 0  # of `start` and `local_step`
+        self.missed = 0  # the steps that only faster workers have taken
 
 
 class Meeting:
@@ -218,7 +219,8 @@ class Step:
         return rng.key(self._meeting.seed, "network", self.k, self._draws, torch.tensor([rank]))
 
     def _make_key(self, shared):
-        return rng.key(0, "local step", self._make_round_key(shared), self._worker.calls)
+        number = self._worker.calls + (self._worker.missed if shared else 0)
+        return rng.key(0, "local step", self._make_round_key(shared), number)
 
 
 class Round(Step):
@@ -327,6 +329,7 @@ def _work(meeting, i, worker, steps, rates):
             run._end()
             worker.calls += 1
             run = Round(meeting, i, worker, batch)
+    worker.missed += len(rates) - len(steps)
     batch.lr = rates[-1]
     _call(method.round, worker, run)
     run._end()
