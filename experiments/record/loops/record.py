@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record import lock, records, tracking, writing
+from experiments.record.files import MAX_KEYS
 from experiments.record.latest import link_latest
 from experiments.record.loops import former, rows, settings
 from experiments.record.loops.rows import Row
@@ -15,7 +16,7 @@ from experiments.record.provenance.own_mixing import MixingHeader, UsedLinks
 from experiments.record.provenance.python_objects import describe_object
 from experiments.record.provenance.settings import flatten_config
 from experiments.record.workers import Evaluation
-from gossip._utils.once import is_first_mention
+from gossip._utils.once import is_first_mention, warn_once
 from gossip.integrations.training import Wrapped
 from gossip.wrapping.base import get_manager, get_state_manager
 
@@ -27,6 +28,10 @@ _RESUME_ADVICE = (
     "call gossip.load(checkpoint, optimizer, optional=True) before you make the Recorder, also in a loop over epochs. "
     "Without a checkpoint, delete the folder"
 )
+_TOO_MANY_KEYS = (
+    f"A row has more than {MAX_KEYS} values, so neither compare nor a resume can read this record. Log fewer metrics."
+)
+log = logging.getLogger("gossip")
 
 
 def count_rounds(optimizer: Wrapped, counts: Counts, own_steps: bool = False) -> float:
@@ -119,6 +124,8 @@ class LoopRecord:
                 return
             self._warn_of_replaced(earlier, evaluation, repeated)
             row = Evaluation(rows.merge(earlier, evaluation, given, is_last=round == self._writer.last["round"]))
+        if len(row) > MAX_KEYS:  # no error, as the training and the tracker do not need the record
+            warn_once(log, _TOO_MANY_KEYS, about=self)
         row._gradients_per_step = gradients_per_step
         self._writer.replace_row(row)
         self._tracker.replace_row(row)
@@ -174,7 +181,7 @@ class LoopRecord:
     def _warn_of_replaced(self, earlier: Row, later: Row, given: Collection[str]) -> None:
         keys = [key for key in given if key in earlier and rows.differ(earlier[key], later[key], _ROUNDING)]
         if names := [name for name in map(rows.name_metric, keys) if is_first_mention(name, self)]:
-            logging.getLogger("gossip").warning(
+            log.warning(
                 "This step, in round %g, already has a value of %s. Here and from now on, the later one replaces it. To keep "
                 "both, use two names. If you accumulate gradients, log their mean loss once.",
                 later["round"],

@@ -14,6 +14,7 @@ import experiments
 import gossip
 import graphs
 from experiments.record import recorder, records, writing
+from experiments.record.files import MAX_KEYS
 from experiments.record.reporting import progress
 from tests.support import launch, script, values
 
@@ -160,6 +161,17 @@ def test_a_later_script_tests_the_best_state_and_drops_no_row(algorithm, wrap, c
         step(2)
         record.log(loss=9)
     assert (column("round"), column("train/loss")) == ([1, 2, 4], [1, 2, 9])
+
+
+def test_a_loop_with_too_many_metrics_trains_on_with_one_warning(wrap, caplog):
+    optimizer, step = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        for count in (MAX_KEYS // 2, MAX_KEYS, MAX_KEYS):
+            step()
+            record.log({f"norm{number}": 1 for number in range(count)})
+            assert len(caplog.messages) == (count == MAX_KEYS)
+    assert f"more than {MAX_KEYS} values" in caplog.text
+    assert json.loads(Path("run/metrics.jsonl").read_text().splitlines()[-1])["round"] == 3
 
 
 def test_each_rollback_keeps_the_rows_that_it_cuts(wrap):
