@@ -86,7 +86,7 @@ class Loop:
             if number == BEST_EPOCH:
                 gossip.save(self.folder / "best.pt", optimizer)
 
-    def test_best_model(self, record):
+    def evaluate_best_model(self, record):
         gossip.load(self.folder / "best.pt", self.optimizer)
         with self.optimizer.average_model():
             accuracy = self.measure_accuracy() / 2
@@ -113,7 +113,7 @@ def _study(rank, size, store, root):
                 try:
                     with experiments.Recorder(loop.optimizer, folder, track="offline", seed=seed) as record:
                         loop.train(record, dies_in)
-                        loop.test_best_model(record)
+                        loop.evaluate_best_model(record)
                 except Killed:
                     pass
                 loop.optimizer.finish()
