@@ -112,6 +112,8 @@ class LoopRecord:
 
     def write(self, evaluation: Row, given: Collection[str], gradients_per_step: float) -> None:
         """Write an evaluation, or add it to the row that its round has. `given` are its keys that come from the user."""
+        evaluation = {rows.fit_key(key): value for key, value in evaluation.items()}
+        given = list(map(rows.fit_key, given))
         round = evaluation["round"]
         earlier = self._find_latest_row(round)
         repeated = [key for key in given if key not in rows.AUTOMATIC or self._given_at.get(key) == round]

@@ -16,32 +16,33 @@ log = logging.getLogger("gossip")
 
 
 def to_floats(numbers: Mapping[str, Any]) -> Row:
-    """Convert the user's metrics to floats, under names that a record can hold."""
+    """Convert the user's metrics to floats."""
     if not isinstance(numbers, Mapping):
         raise TypeError(f"Metrics must be a dict, such as {{'accuracy': 0.9}}, got {numbers!r}.")
     floats = {}
     for name, value in numbers.items():
         try:
-            floats[_fit_name(str(name))] = float(value.detach() if torch.is_tensor(value) else value)
+            floats[str(name)] = float(value.detach() if torch.is_tensor(value) else value)
         except (TypeError, ValueError, RuntimeError) as error:
             error.args = (f"The metric {name!r} must be one number, got {value!r:.60} ({error}).",)
             raise
     return floats
 
 
-def _fit_name(name: str) -> str:
-    r"""Escape the unprintable characters of a name, and shorten a long one.
+def fit_key(key: str) -> str:
+    r"""Escape the unprintable characters of the name in a row's key, and shorten a long name.
 
-    >>> print(_fit_name("$\theta$"))
-    $\theta$
+    >>> print(fit_key("train/$\theta$"))
+    train/$\theta$
     """
+    name = name_metric(key).removeprefix("train/")
     if name.isprintable() and len(name) <= _LONGEST_NAME:
-        return name
+        return key
     escaped = "".join(each if each.isprintable() else repr(each)[1:-1] for each in name)
     half = _LONGEST_NAME // 2
     fitted = escaped if len(escaped) <= _LONGEST_NAME else f"{escaped[:half]}…{escaped[-half:]}"
     warn_once(log, f"A metric's name is unprintable or too long, so it is recorded as {fitted}")
-    return fitted
+    return key.removesuffix(name) + fitted
 
 
 def stack_ranks(evaluations: Sequence[Row]) -> dict[str, torch.Tensor]:

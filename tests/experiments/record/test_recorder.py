@@ -355,7 +355,9 @@ def test_a_value_that_is_no_number_is_named(value, wrap):
 def test_a_name_that_no_record_can_hold_is_escaped_or_refused(wrap, caplog):
     optimizer, _ = wrap()
     with experiments.Recorder(optimizer, "run") as record:
-        record.log({"$\theta$": 1, "x" * 300: 2})
+        row = record.log({"$\theta$": 1, "x" * 300: 2}, **{"$\theta$": 3})
+    assert (row["eval/average/$\theta$"], row["eval/average/" + "x" * 300], row["train/$\theta$"]) == (1, 2, 3)
+    assert column(r"train/$\theta$") == [3]
     assert column(r"eval/average/$\theta$") == [1]
     assert len(caplog.messages) == 2
     with (
