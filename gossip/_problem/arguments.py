@@ -10,9 +10,14 @@ from torch import Tensor
 from graphs.numbers import whole
 
 
+def _unwrap(value: Any) -> Any:
+    """Copy an array or an object of pandas into a plain array, as torch objects to one that is read-only or reversed."""
+    return np.array(value) if hasattr(value, "__array__") and not isinstance(value, Tensor) else value
+
+
 def as_vector(name: str, value: Any, like: Tensor | None = None) -> Tensor:
     """Return a copy as a vector of finite floats, with the shape, dtype and device of `like` if that is given."""
-    vector = torch.atleast_1d(torch.as_tensor(value, dtype=None if like is None else like.dtype)).detach()
+    vector = torch.atleast_1d(torch.as_tensor(_unwrap(value), dtype=None if like is None else like.dtype)).detach()
     if like is not None and vector.shape != like.shape:
         raise ValueError(f"{name} must have the shape {tuple(like.shape)} of x0, got {tuple(vector.shape)}")
     if vector.ndim != 1 or not len(vector):
@@ -30,8 +35,8 @@ def as_vector(name: str, value: Any, like: Tensor | None = None) -> Tensor:
 def as_starts(x0: Any, n: int) -> tuple[Tensor, Tensor | None]:
     """Return the common start (d,) and None, or the mean of the workers' starts and those (n, d)."""
     if isinstance(x0, list | tuple) and x0 and all(_is_row(each) for each in x0):
-        x0 = torch.stack([torch.as_tensor(row) for row in x0])
-    start = torch.as_tensor(x0)
+        x0 = torch.stack([torch.as_tensor(_unwrap(row)) for row in x0])
+    start = torch.as_tensor(_unwrap(x0))
     if start.ndim != 2 or len(start) != n:
         return as_vector("x0", start), None
     rows = torch.stack([as_vector("x0", row) for row in start])
@@ -44,7 +49,7 @@ def _is_row(value: object) -> bool:
 
 def as_counts(samples: Any, n: int, must_be_equal: bool) -> Tensor:
     """Return the number (n,) of each worker's samples."""
-    if isinstance(samples, Tensor | np.ndarray):
+    if hasattr(samples, "tolist"):
         samples = samples.tolist()
     counts = [whole("samples", each, 1) for each in (samples if isinstance(samples, Sequence) else [samples] * n)]
     if len(counts) != n:

@@ -5,6 +5,7 @@ from collections import Counter
 from functools import partial
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 
@@ -210,6 +211,18 @@ class Averaging(gossip.Method):
 
     def round(self, s, run):
         s.x = run.mix(s.x) - (run.lr * getattr(run, self.reads)(s.x) if self.reads else 0)
+
+
+@pytest.mark.filterwarnings("error")
+def test_frames_and_views_serve_as_arguments():
+    frame = pd.DataFrame([[1.0, 2.0], [3.0, 6.0]], columns=["a", "b"], index=["p", "q"])
+    read_only = np.broadcast_to(frame.to_numpy(), (2, 2))
+    for x0 in (frame, read_only, list(read_only), frame.mean(), np.array([4.0, 2.0])[::-1]):
+        counts = pd.Series({"p": 3, "q": 5})
+        problem = Problem(lambda x, i, j: x.sum() * j, 2, x0, optimum=frame.loc["p"], samples=counts)
+        (start,) = gossip.simulate(problem, gossip.DPSGD(), graphs.complete(2), rounds=0)
+        assert (start.x.mean(0).tolist(), problem.size) == ([2, 4], 8)
+        assert problem.evaluate(start.x.mean(0)[None])["distance"].item() == pytest.approx(5**0.5)
 
 
 def test_a_problem_without_a_loss_serves_consensus():
