@@ -3,15 +3,21 @@
 Every expected value is computed here, from the lines of the records. The law of W&B's history is tested with the tracking.
 """
 
+import time
 from itertools import pairwise
 from statistics import fmean
 
 import pytest
 
+import gossip
 from experiments import train
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.record import records
+from experiments.runners import trainer
+from experiments.runners.loop import TrainingLoop
+from experiments.runners.synchronous import SynchronousRun
+from tests.support import launch, values
 from tests.support.folders import read_lines
 from tests.support.pace import Pace, live_workers_in_step
 
@@ -36,8 +42,8 @@ def record(folder, words):
 
 def assert_ascending(rows):
     for axis in AXES:
-        values = [row[axis] for row in rows if axis in row]
-        assert values == sorted(values), axis
+        column = [row[axis] for row in rows if axis in row]
+        assert column == sorted(column), axis
     assert all(first["round"] < second["round"] for first, second in pairwise(rows))
 
 
@@ -91,7 +97,8 @@ def assert_curve(folder, seeds, points):
         ("live", "clock.consensus=0", True),  # it completes the exchanges in flight
     ],
 )
-def test_extended_run_has_the_unbroken_rows_and_no_closing_row(tmp_path, method, more, closes):
+def test_extended_run_has_the_unbroken_rows_and_no_closing_row(tmp_path, method, more, closes, caplog):
+    caplog.set_level("INFO")
     words = f"{METHODS[method]} {more} {SLOW} scheduler=inverse_sqrt checkpoint_every=5"
     whole = record(tmp_path / "whole", f"{words} rounds=20")
     short = record(tmp_path / "short", f"{words} rounds=10")
@@ -99,6 +106,36 @@ def test_extended_run_has_the_unbroken_rows_and_no_closing_row(tmp_path, method,
     assert_ascending(extended)
     assert without_seconds(extended) == without_seconds(row for row in whole if not (closes and row["round"] == 10))
     assert read_lines(tmp_path / "short" / "metrics.jsonl")[1:] == short
+    assert [each.args for each in caplog.records if "drops this row" in each.msg] == [short[-1]] * closes
+
+
+def resume_with_a_late_rank(rank, size, store, folder, words):
+    """Return whether rank 1 had loaded its checkpoint when this rank's loop began."""
+    restore, train_loop = SynchronousRun.restore, TrainingLoop.train
+    seen = []
+
+    def restore_slowly(run, state_dict):
+        done = restore(run, state_dict)
+        if rank == 1:
+            time.sleep(0.5)
+            (folder / "loaded").touch()
+        return done
+
+    def look_and_train(loop, **options):
+        seen.append((folder / "loaded").exists())
+        train_loop(loop, **options)
+
+    SynchronousRun.restore, TrainingLoop.train = restore_slowly, look_and_train
+    config = make_config(f"{COMMON} {words} rounds=10 resume={folder}".split())
+    trainer.run_rank(rank, gossip.connect(rank, size, store), lambda row: None, config, None, False)
+    gossip.disconnect()
+    return seen
+
+
+def test_resumed_ranks_begin_together_so_that_no_start_counts_as_training(tmp_path):
+    words = "n=2 checkpoint_every=5"
+    record(tmp_path / "short", f"{words} rounds=5")
+    assert values(launch(resume_with_a_late_rank, 2, tmp_path, tmp_path / "short", words)) == [[True], [True]]
 
 
 LINEAR = """
