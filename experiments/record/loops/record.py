@@ -182,7 +182,8 @@ class LoopRecord:
 
     def _warn_of_replaced(self, earlier: Row, later: Row, given: Collection[str]) -> None:
         keys = [key for key in given if key in earlier and rows.differ(earlier[key], later[key], _ROUNDING)]
-        if names := [name for name in map(rows.name_metric, keys) if is_first_mention(name, self)]:
+        metrics = [rows.name_metric(key) for key in keys if key not in rows.AXES]
+        if names := [name for name in metrics if is_first_mention(name, self)]:
             log.warning(
                 "This step, in round %g, already has a value of %s. Here and from now on, the later one replaces it. To keep "
                 "both, use two names. If you accumulate gradients, log their mean loss once.",

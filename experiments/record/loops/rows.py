@@ -11,6 +11,7 @@ from gossip._utils.once import warn_once
 
 Row = dict[str, float]
 AUTOMATIC = ("train/lr", "train/seconds_waited")  # the training metrics that a row has unasked
+AXES = ("epoch", "samples")  # the keywords of `log` that are no metrics
 _LONGEST_NAME = 180  # characters, which leaves room for a prefix such as eval/average/ in a record's key
 log = logging.getLogger("gossip")
 
@@ -68,7 +69,9 @@ def merge(earlier: Row, later: Row, given: Collection[str], is_last: bool) -> Ro
     kept = ("seconds",) if is_evaluated_again else ("seconds", "consensus/distance")
     for key, value in later.items():
         is_renewed = is_last and key not in kept and not key.startswith("train/")
-        if key in given or key not in row or is_renewed:
+        if key in AXES and key in row:  # a resumed script may log its start again, with epoch=0
+            row[key] = max(row[key], value) if is_last else row[key]
+        elif key in given or key not in row or is_renewed:
             row[key] = value
     return row
 

@@ -111,6 +111,21 @@ def test_a_second_value_replaces_the_first_with_one_warning_for_its_name(wrap, c
     assert [text.split("value of ")[1].split(".")[0] for text in caplog.messages] == ["train/loss", "accuracy"]
 
 
+def test_a_second_epoch_at_one_step_needs_no_warning_and_never_turns_the_axis_back(wrap, caplog):
+    optimizer, step = wrap()
+    with experiments.Recorder(optimizer, "run") as record:
+        step()
+        record.log(loss=1, epoch=0)
+        record.log({"accuracy": 0.5}, epoch=1)
+        gossip.save("best.pt", optimizer)
+        step()
+        record.log(loss=1, epoch=2)
+        record.log({"accuracy": 0.6}, epoch=0)
+        gossip.load("best.pt", optimizer)
+        record.log({"test": 0.4}, epoch=3)
+    assert (column("epoch"), caplog.messages) == ([1, 2], [])
+
+
 def test_the_users_rate_replaces_the_automatic_one_without_a_warning(wrap, caplog):
     optimizer, step = wrap()
     with experiments.Recorder(optimizer, "run") as record:
