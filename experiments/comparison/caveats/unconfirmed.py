@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from experiments.comparison.note import Note
 from experiments.comparison.selection import labels
 from experiments.comparison.stats.significance import join_labels
+from experiments.record.loops.rows import AXES
 from experiments.record.records import UNCONFIRMED, Run
 
 _LIVE_OVERSHOOT = 0.1  # the share by which equal live runs may differ in length, as workers learn of the end late
@@ -15,8 +16,14 @@ def describe_unconfirmed(runs: Sequence[Run], others: Sequence[Run] = ()) -> lis
     unconfirmed = [run for run in runs if run.status.get(UNCONFIRMED)]
     if not unconfirmed:
         return []
-    longest = max([*runs, *others], key=_count_steps)
-    short = [run for run in unconfirmed if _is_shorter(run, longest)]
+    by_length = sorted([*runs, *others], key=_count_steps)
+    longest = by_length[-1]
+    longest_by_setting = {run.setting: run for run in by_length}
+    short = [
+        run
+        for run in unconfirmed
+        if _is_shorter(run, longest_by_setting[run.setting] if _has_seen_as_much(run, longest) else longest)
+    ]
     if not short:
         return []
     fact = (
@@ -29,6 +36,12 @@ def describe_unconfirmed(runs: Sequence[Run], others: Sequence[Run] = ()) -> lis
 def _count_steps(run: Run) -> int:
     local_steps = run.config.get("local_steps")
     return round(run.status["done"] * (local_steps if type(local_steps) is int else 1))
+
+
+def _has_seen_as_much(run: Run, other: Run) -> bool:
+    """Return whether a run has logged as many epochs or samples as another. With a larger batch, that takes fewer steps."""
+    axes = [axis for axis in AXES if axis in run.columns and axis in other.columns]
+    return bool(axes) and all(run.columns[axis].max() >= other.columns[axis].max() for axis in axes)
 
 
 def _is_shorter(run: Run, longest: Run) -> bool:

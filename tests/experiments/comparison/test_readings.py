@@ -121,6 +121,23 @@ def test_only_a_short_run_with_an_unconfirmed_end_is_doubted(tmp_path, count, is
     assert ("may have crashed" in result.table("latex")) == is_doubted
 
 
+def test_fewer_steps_for_the_same_epochs_are_doubted_only_within_a_setting(tmp_path):
+    write(tmp_path, rising(7, epoch=0.5), OWN_LOOP, unconfirmed=True)
+    write(tmp_path, rising(4, epoch=1), OWN_LOOP, algorithm="Choco", unconfirmed=True)
+    assert "may have crashed" not in str(compare(tmp_path, figure=False))
+    write(tmp_path, rising(3, epoch=1.5), OWN_LOOP, seed=1, algorithm="Choco", unconfirmed=True)
+    write(tmp_path, rising(3, epoch=1), OWN_LOOP, algorithm="SGP", unconfirmed=True)
+    assert "2 of 4 runs may have crashed" in str(compare(tmp_path, figure=False))
+
+
+@pytest.mark.parametrize("value", [None, 3, 0.5, True, "seed", ["a", 1], {"a": None}], ids=repr)
+@pytest.mark.parametrize("key", ["task", "recipe", "cost", "budget", "launch", "epochs", "rounds", "fitted", "faults"])
+def test_a_loop_may_record_any_value_under_a_key_of_the_command(tmp_path, key, value):
+    for seed in range(2):
+        write(tmp_path, rising(4), OWN_LOOP | {key: value}, seed=seed)
+    assert read_metric(compare(tmp_path, at="round:20", target=0.1, figure=False)) == 0.2
+
+
 def test_heading_keeps_a_metric_with_a_space_in_one_piece(tmp_path):
     write(tmp_path, [{"round": k, "eval/average/test error": 1.0} for k in range(3)], OWN_LOOP)
     assert "test error of the averaged model" in compare(tmp_path, figure=False).table("latex")
