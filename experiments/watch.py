@@ -93,7 +93,10 @@ def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[st
     if not counts["running"] and not is_alive(folder):
         override = shlex.quote(format_override("hydra.sweep.dir", printable(folder)))
         if read_sweep_definition(folder) and (not_started or counts["killed"]):
-            summary.append(f"nothing is running: to continue the sweep, repeat its command with {override}")
+            advice = f"to continue the sweep, repeat its command with {override}"
+            if records.is_python_sweep(folder):
+                advice = "sweep the missing values, and compare both folders"
+            summary.append(f"nothing is running: {advice}")
     elif (seconds := remaining_seconds(runs, not_started + counts["killed"])) is not None:
         summary.append(f"about {duration(seconds)} left")
     filled = round(20 * (done + sum(run.share for run in runs if run.running)) / total)

@@ -2,6 +2,7 @@
 
 import random
 import re
+import shutil
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ import torch
 import experiments
 import gossip
 import graphs
-from experiments import train
+from experiments import train, watch
 from experiments.config.options import make_config
 from experiments.data.heterogeneity import heterogeneity
 from experiments.record import records
@@ -271,6 +272,37 @@ def test_a_function_gets_torchs_dtypes_as_they_are():
     sizes, text = compare([*runs, run(line, rounds=2)])
     assert sizes == [1, 2]
     assert "dtype=float32" in text
+
+
+@pytest.mark.parametrize(("changed", "is_ranked"), [({"ridge": 1.0}, False), ({"batch": 3}, True)])
+def test_a_global_value_that_the_function_reads_tells_problems_apart(changed, is_ranked):
+    notebook = {"__name__": "__main__", "Problem": Problem, "ridge": 0.1, "batch": 1}
+    exec(
+        "def make(n):\n"
+        "    return Problem(lambda x, i, j: (x - j).square() + ridge * x @ x, n, [0.0], samples=4, batch=batch)",
+        notebook,
+    )
+    runs = list(sweep(notebook["make"], over={"seed": [0, 1]}, n=N))
+    notebook |= changed
+    sizes, text = compare([*runs, *sweep(notebook["make"], over={"seed": [0, 1]}, n=N)])
+    assert sizes == [2, 2]
+    assert (UNRANKED not in text) == is_ranked
+
+
+def test_advice_on_a_sweep_from_python_names_no_command_and_works():
+    options = {"n": N, "kappa": 2, "checkpoint_every": 2}
+    runs = sweep(family, over={"seed": [0, 1]}, folder="short", **options)
+    folder = runs[0].folder.parent
+    with pytest.raises(FileNotFoundError, match="holds a sweep") as error:
+        run(family, resume=str(folder), **options)
+    over = eval(str(error.value).partition("over=")[2].removesuffix("."), {"runs": runs})
+    longer = sweep(family, over=over, rounds=4, **options)
+    assert longer[1].models.equal(run(family, seed=1, rounds=4, **options).models)
+
+    shutil.rmtree(runs[1].folder)
+    said = []
+    watch.main([str(folder)], said.append)
+    assert "nothing is running: sweep the missing values" in "".join(said)
 
 
 Weight = Enum("Weight", ["light", "strong"])
