@@ -121,6 +121,18 @@ def test_only_a_short_run_with_an_unconfirmed_end_is_doubted(tmp_path, count, is
     assert ("may have crashed" in result.table("latex")) == is_doubted
 
 
+def test_a_loss_in_every_round_does_not_hide_where_the_accuracy_was_read(tmp_path):
+    for algorithm, every in (("DPSGD", 20), ("Choco", 13)):
+        tests = {k: {ACCURACY: k / 100} for k in range(every, 61, every)}
+        rows = [{"round": k, "megabytes": 2 * k, "train/norm": 1} | tests.get(k, {}) for k in range(1, 61)]
+        write(tmp_path, rows, OWN_LOOP, algorithm=algorithm)
+    result = compare(tmp_path, at="round:39", x="megabytes", figure=False)
+    assert {row["label"]: row["megabytes"].mean for row in result.rows} == {"DPSGD": 40, "Choco": 78}
+    assert "DPSGD: read at 51 % of the budget on average, and another row at 100 %" in str(result)
+    both = compare(tmp_path, at="round:39", y=["train/norm", ACCURACY], figure=False)
+    assert f"DPSGD: {ACCURACY} is read at 51 %" in str(both)
+
+
 def test_fewer_steps_for_the_same_epochs_are_doubted_only_within_a_setting(tmp_path):
     write(tmp_path, rising(7, epoch=0.5), OWN_LOOP, unconfirmed=True)
     write(tmp_path, rising(4, epoch=1), OWN_LOOP, algorithm="Choco", unconfirmed=True)
