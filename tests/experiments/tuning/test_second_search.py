@@ -62,6 +62,17 @@ def test_collapsed_winner_gets_no_advice_to_widen_the_range(final, said, tmp_pat
     assert "train longer" not in text
 
 
+def test_rounding_of_a_converged_winner_is_no_collapse(tmp_path, monkeypatch):
+    def measure(options, rounds, *_):
+        return (3e-14 if rounds < 30 else 9e-13) if "algorithm.gamma=1" in options else 1.0
+
+    monkeypatch.setattr(tune, "run_quietly", lambda *job: (measure(*job), []))
+    monkeypatch.setattr(tune, "attach_caveats", lambda results, printed: (value for value, _ in results))
+    text = search(*CHOCO, "rounds=30", "over={algorithm.gamma: [0.1,0.2,1]}", f"out={tmp_path}")
+    assert "earlier in its training" not in text
+    assert "algorithm.gamma: at the end of its range, widen it" in text
+
+
 def test_collapsed_winner_at_the_lowest_value_is_advised_lower_values_and_no_further_full_trials(tmp_path, monkeypatch):
     def measure(options, rounds, *_):
         gamma = float(next(word for word in options if word.startswith("algorithm.gamma=")).partition("=")[2])
