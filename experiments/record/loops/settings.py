@@ -58,8 +58,8 @@ def warn_of_namespaces(user_config: Mapping[str, Any]) -> None:
     for key, value in user_config.items():
         if isinstance(value, argparse.Namespace | SimpleNamespace):
             log.warning(
-                "The record has none of the options in the namespace %s=, so compare cannot tell runs apart by them. Pass "
-                "them as keywords, as in Recorder(optimizer, folder, seed=args.seed, batch=args.batch).",
+                "The record reads none of the options in the namespace %s=, so compare cannot tell runs apart by it. Pass "
+                "them as keywords instead, as in Recorder(optimizer, folder, seed=args.seed, batch=args.batch).",
                 key,
             )
 
@@ -68,9 +68,11 @@ def warn_of_changes(former: records.Run, config: Mapping[str, Any]) -> None:
     """Name the settings in which a resumed loop differs from its record."""
     differences = find_differences(former.config, config).items()
     if changes := [f"{key}={new} instead of {old}" for key, (old, new) in differences if not is_free_on_resume(key)]:
+        has_other_rate = any(key.rpartition(".")[2] in ("lr", "learning_rate") for key, _ in differences)
         log.warning(
-            "The record in %s continues, and its earlier evaluations now count as those of a run with %s. A checkpoint "
-            "restores its own learning rate. For a new run, choose another checkpoint and another folder.",
+            "The record in %s continues, and its earlier evaluations now count as those of a run with %s.%s For a new run, "
+            "choose another checkpoint and another folder.",
             former.folder,
             ", ".join(changes),
+            " A checkpoint restores its own learning rate." if has_other_rate else "",
         )

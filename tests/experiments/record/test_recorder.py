@@ -262,7 +262,10 @@ def test_a_resume_warns_only_of_changed_settings(wrap, caplog):
             record.log(loss=lr)
         gossip.save("run.pt", optimizer)
     assert column("train/loss") == [0.1, 0.1, 0.5]
-    assert "with optimizer.lr=0.5 instead of 0.1." in caplog.text
+    assert "with optimizer.lr=0.5 instead of 0.1. A checkpoint restores its own learning rate." in caplog.text
+    with experiments.Recorder(optimizer, "run", sizes=(1, 3)):
+        assert "sizes=" in caplog.messages[-1]
+        assert "learning rate" not in caplog.messages[-1]
 
 
 def test_a_recorder_before_the_checkpoint_of_epochs_gets_advice_that_works(wrap):
