@@ -387,6 +387,10 @@ def test_a_target_below_the_rounding_of_the_loss_is_not_reached(dtype, spread, i
         text = compare([result], y=f"eval/{models}/suboptimality", target=1e-11)[1]
         assert ("never" not in text) == is_reached
         assert ("Give x0 and the data in float64" not in text) == is_reached
+        assert ("no target counts" not in text) == is_reached
+    text = compare([result], y="suboptimality")[1]
+    assert ("rounding error of the loss" in text) == bool(spread)
+    assert "target" not in text
 
 
 def test_l1_gets_a_caveat_and_the_optimum_no_blame():
