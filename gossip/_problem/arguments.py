@@ -12,7 +12,10 @@ from graphs.numbers import whole
 
 def _unwrap(value: Any) -> Any:
     """Copy an array or an object of pandas into a plain array, as torch objects to one that is read-only or reversed."""
-    return np.array(value) if hasattr(value, "__array__") and not isinstance(value, Tensor) else value
+    if isinstance(value, Tensor) or not hasattr(value, "__array__"):
+        return value
+    array = np.array(value)
+    return array.tolist() if array.dtype == object else array  # as is a row of a frame that also has text
 
 
 def as_vector(name: str, value: Any, like: Tensor | None = None) -> Tensor:

@@ -219,7 +219,7 @@ def test_frames_and_views_serve_as_arguments():
     read_only = np.broadcast_to(frame.to_numpy(), (2, 2))
     for x0 in (frame, read_only, list(read_only), frame.mean(), np.array([4.0, 2.0])[::-1]):
         counts = pd.Series({"p": 3, "q": 5})
-        problem = Problem(lambda x, i, j: x.sum() * j, 2, x0, optimum=frame.loc["p"], samples=counts)
+        problem = Problem(lambda x, i, j: x.sum() * j, 2, x0, optimum=frame.loc["p"].astype(object), samples=counts)
         (start,) = gossip.simulate(problem, gossip.DPSGD(), graphs.complete(2), rounds=0)
         assert (start.x.mean(0).tolist(), problem.size) == ([2, 4], 8)
         assert problem.evaluate(start.x.mean(0)[None])["distance"].item() == pytest.approx(5**0.5)
