@@ -274,19 +274,29 @@ def test_a_function_gets_torchs_dtypes_as_they_are():
     assert "dtype=float32" in text
 
 
-@pytest.mark.parametrize(("changed", "is_ranked"), [({"ridge": 1.0}, False), ({"batch": 3}, True)])
-def test_a_global_value_that_the_function_reads_tells_problems_apart(changed, is_ranked):
-    notebook = {"__name__": "__main__", "Problem": Problem, "ridge": 0.1, "batch": 1}
-    exec(
-        "def make(n):\n"
-        "    return Problem(lambda x, i, j: (x - j).square() + ridge * x @ x, n, [0.0], samples=4, batch=batch)",
-        notebook,
-    )
-    runs = list(sweep(notebook["make"], over={"seed": [0, 1]}, n=N))
-    notebook |= changed
-    sizes, text = compare([*runs, *sweep(notebook["make"], over={"seed": [0, 1]}, n=N)])
-    assert sizes == [2, 2]
-    assert (UNRANKED not in text) == is_ranked
+CELL = """
+def make(n):
+    def loss(x, i, j):
+        calls[0] += 1
+        return (x - j).square() + ridge * x @ x
+
+    return Problem(loss, n, [0.0], samples=4, batch=BATCH)
+"""
+
+
+@pytest.mark.parametrize(
+    ("edit", "difference"),
+    [("ridge = 1.0", "ridge"), (CELL.replace("x @ x", "x.abs()"), "its code"), ("BATCH = 3", ""), ("", "")],
+    ids=["penalty", "code", "batch", "counter"],
+)
+def test_rows_are_not_ranked_if_the_function_or_its_global_values_differ(edit, difference):
+    notebook = {"__name__": "__main__", "Problem": Problem, "ridge": 0.1, "BATCH": 1, "calls": [0]}
+    exec(CELL, notebook)
+    first = run(notebook["make"], n=N)
+    exec(edit, notebook)
+    text = compare([first, run(notebook["make"], n=N, algorithm="gradient_tracking")])[1]
+    assert "".join(re.findall("may solve different problems, .* differs in (.*), so they are not", text)) == difference
+    assert ("not ranked" in text) == bool(difference)
 
 
 def test_advice_on_a_sweep_from_python_names_no_command_and_works():
