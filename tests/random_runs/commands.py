@@ -31,7 +31,9 @@ def prepare():
     confine()
     hide_cluster()
     os.environ.update(OMP_NUM_THREADS="1", GOSSIP_OFFLINE="1", GLOO_SOCKET_IFNAME="lo")
-    pool.start_context(["gossip", "torch._dynamo", "experiments.jobs.job", "torch_geometric.nn"])
+    pool.start_context(
+        ["gossip", "torch._dynamo", "experiments.jobs.job", "tests.random_runs.own"]
+    )  # which imports PyG
     import_for_good("tests.support.fork_server", "torch_geometric.nn", "wandb", "experiments.compare")
     for command in ("train", "compare"):  # runpy warns of a module that is imported already
         del sys.modules[f"experiments.{command}"]

@@ -2,8 +2,10 @@
 
 import torch
 from torch import nn
-from torch_geometric.data import Data
 
+from graphs.pyg import import_pyg
+
+Data = import_pyg("data").Data
 generator = torch.Generator().manual_seed(0)
 y = torch.arange(120) // 40
 fold = torch.arange(120) % 4
