@@ -1,6 +1,10 @@
 """`wrap` with threads in place of processes, for tests that run every algorithm."""
 
+import threading
+from functools import partial
 from unittest import mock
+
+import torch
 
 from gossip.testing.threads import ThreadTransport, in_threads
 
@@ -29,7 +33,22 @@ class WrapTransport(ThreadTransport):
         return self.gather(items)[0][self.rank]
 
 
+def one_at_a_time(*names):
+    """Let only one thread at a time call these functions of torch's global generator.
+
+    They take its mutex while they hold the GIL. If a garbage collection inside one releases the GIL, the next thread deadlocks.
+    """
+    lock = threading.RLock()
+
+    def call(function, *args, **options):
+        with lock:
+            return function(*args, **options)
+
+    return mock.patch.multiple(torch, **{name: partial(call, getattr(torch, name)) for name in names})
+
+
 def wrapped_in_threads(size, function):
     """What `function(transport)` returns at each of `size` ranks, at least two."""
-    with mock.patch("gossip.wrapping.manager.ranks_of", return_value=set()):
+    generator = one_at_a_time("get_rng_state", "set_rng_state", "manual_seed")
+    with generator, mock.patch("gossip.wrapping.manager.ranks_of", return_value=set()):
         return in_threads([[rank] for rank in range(size)], lambda _, threads: function(WrapTransport(threads)))
