@@ -66,6 +66,10 @@ Version 17 added `effort` to the command's runs: the axes `exchanges` and `gradi
 these axes. The leaf `steps` of a `Method` is negative from its `start` until its first round has ended.
 
 Version 18 changed only the records beside the checkpoints.
+
+Version 19 added the traffic of all workers, with the absent ones: `ledger` to the command's real live runs and its synchronous
+runs with faults, and `gossip_ledger` to a wrapped worker. Without it, the meters and `sent` give that traffic. Synchronous runs
+also have `missed_steps` once a worker has been absent.
 """
 
 import math
@@ -79,7 +83,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 18
+VERSION = 19
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:

@@ -15,7 +15,8 @@ from gossip.checkpoint.lazy import LazyTensor, load_tensors, map_tensors, merge_
 from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
 from gossip.checkpoint.schema import CheckpointError
 
-_KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
+# The fields whose key in a state dict is not their name.
+_KEYS = {"leaves": "gossip", "version": "gossip_version", "_ledger": "gossip_ledger"}
 # Further keys of a saved worker that do not belong to the inner optimizer.
 _OTHER_KEYS = {
     "live",
@@ -59,6 +60,7 @@ class WorkerState:
         version: the version of the format in which the state was saved.
         changed_parameters: the model's parameters outside the row that have changed since `wrap`, by name.
         registered_modules: the state dicts of the modules of `register_state`, by name; None leaves the modules as they are.
+        _ledger: the bits that each worker has sent, even if it is absent, as far as this one knows. None without a `Recorder`.
 
     >>> state = WorkerState({"x": torch.ones(1, 2)}, {"state": {}, "param_groups": []}, steps=5, worker=1)
     >>> again = WorkerState.from_dict(state.to_dict())
@@ -86,6 +88,7 @@ class WorkerState:
     last_step: float = math.inf
     changed_parameters: dict[str, Tensor] = field(default_factory=dict, kw_only=True)
     registered_modules: dict[str, dict[str, Any]] | None = field(default_factory=dict, kw_only=True)
+    _ledger: list[int] | None = field(default=None, kw_only=True)
 
     def for_newcomer(self) -> "WorkerState":
         """Return the state for another worker to start from, without this worker's id, counters and message in flight."""

@@ -11,6 +11,7 @@ from torch import Tensor
 from gossip._method_hooks import MISSED, get_usage
 from gossip._utils.once import warn_once
 from gossip.network.network import Network
+from gossip.state._contributors import Contributors, find_attackers
 from gossip.state.metrics import check_names
 from gossip.state.optimizer import LocalOptimizer
 
@@ -56,7 +57,7 @@ class _AllWorkers:
         self._is_gathering = True
         rows = self._net.gather(self._rows[name])
         self._is_gathering = False
-        vars(self)[name] = rows[getattr(self._net, "honest", slice(None))].clone()
+        vars(self)[name] = rows[Contributors(range(len(rows)), attackers=find_attackers(self._net)).evaluated]
         return vars(self)[name]
 
 

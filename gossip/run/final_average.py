@@ -15,10 +15,14 @@ from gossip.run.lockstep import LockstepRun
 
 
 class AverageCost(NamedTuple):
-    """The simulated seconds of an all-reduce, and the mean number of bits that a worker sends for it."""
+    """The simulated seconds of an all-reduce, and the mean number of bits that a present worker sends for it.
+
+    `by_worker` has the bits of each present worker, unless they are equal.
+    """
 
     seconds: float
     bits: float
+    by_worker: Tensor | None = None
 
 
 def price_final_average(run: LockstepRun | AsynchronousRun, model: Tensor) -> AverageCost:
@@ -54,4 +58,5 @@ def price_final_average(run: LockstepRun | AsynchronousRun, model: Tensor) -> Av
     if way == "ring":
         return AverageCost(timeline.seconds, ring_bits)
     edges = make_sum_edges(tuple(range(count)), count, way, paths, model.numel(), model.element_size())
-    return AverageCost(timeline.seconds, 8 * model.element_size() * int(edges.size.sum()) / count)
+    sent = edges.size.new_zeros(count).index_add_(0, edges.src, 8 * model.element_size() * edges.size)
+    return AverageCost(timeline.seconds, int(sent.sum()) / count, sent)

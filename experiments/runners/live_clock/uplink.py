@@ -47,10 +47,12 @@ class Uplink:
 
     Attributes:
         stop_requested: whether all workers should save and exit, because some process has received SIGTERM.
+        sent: each worker's bits and messages, as the coordinator knew them at the start or at the last failure.
     """
 
     def __init__(self, address: Address, worker: int, restarts: int, timeout: float | None) -> None:
         self.stop_requested = False
+        self.sent: list[list[int]] = []
         self._changed = threading.Condition()
         self._error: Exception | None = None
         self._welcome: Message | None = None
@@ -191,6 +193,7 @@ class Uplink:
                 self._started = message["started"]
                 self.stop_requested = message["stop"]
                 self._lost = message["lost"]
+                self.sent = message["sent"]
             elif kind == "confirm":
                 self._unconfirmed -= 1
             elif kind == "end":

@@ -11,7 +11,12 @@ import torch
 
 from experiments.record import metrics
 from experiments.runners.building import build
-from experiments.runners.evaluation import EvaluationPoint, evaluate_models, evaluate_models_in_turn
+from experiments.runners.evaluation import (
+    EvaluationPoint,
+    describe_contributors,
+    evaluate_models,
+    evaluate_models_in_turn,
+)
 from experiments.runners.live_clock import coordinator, live_worker, snapshots, uplink
 from experiments.runners.live_clock.connection import Connection
 from experiments.runners.live_clock.coordinator import Coordinator
@@ -314,7 +319,10 @@ def test_sequential_evaluation_matches_batched_evaluation(tmp_path, case):
     buffers = buffers_of(setup.task).of(workers)
     if case == "not finite":
         x[1, 0] = torch.nan
-    now = EvaluationPoint(x, losses, workers, 5, 100.0, 1.0, None, {"steps": 5}, (3, 300), last=case == "final average")
+    contributors, sent = describe_contributors(setup, workers, 5), torch.full((4,), 100)
+    now = EvaluationPoint(
+        x, losses, contributors, 5, sent, 1.0, None, {"steps": 5}, (3, 300), last=case == "final average"
+    )
     with torch.no_grad():
         together, _ = evaluate_models(config, setup, metrics.LocalNetwork(), now)
         buffers_of(setup.task).reset()
