@@ -172,7 +172,9 @@ def test_legacy_post_fault_checkpoint_resumes_on_configured_schedule(launch, tmp
         tmp_path / "second", *options, "schedule=matchings", f"resume={tmp_path / 'first'}", f"launch={launch}"
     )
     bits = [row["bits"] for row in record.rows]
-    peers = [(after - before) / 640 for before, after in pairwise(bits)]  # in each round, of a worker on average
+    peers = [
+        (after - before) / 640 * N / 4 for before, after in pairwise(bits)
+    ]  # in each round, of the 4 that are left
     assert peers[5] == 3
     assert 0 < min(peers[6:]) <= max(peers[6:]) <= 1
     assert [row["workers"] for row in record.rows[3:]] == [4] * 10
