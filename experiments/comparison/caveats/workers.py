@@ -4,9 +4,10 @@ from collections import Counter
 from statistics import fmean
 
 from experiments.comparison.caveats.notes import Groups
-from experiments.comparison.curves import _find_reading, _find_window, end, reached, value
+from experiments.comparison.curves import reached, value
 from experiments.comparison.note import Note
 from experiments.comparison.options import Measures
+from experiments.comparison.readings import end, select
 from experiments.comparison.selection import labels
 from experiments.record.evaluation.keys import MISSING
 from experiments.record.provenance.effective import uses_graph
@@ -30,10 +31,8 @@ def _count_missing(run: Run, measures: Measures) -> float:
     """Return the most workers that are missing in any evaluation behind the run's cells."""
     if MISSING not in run.columns:
         return 0
-    read = []
-    for key in measures.ys:
-        if (at := _find_reading(run, key, end(run, measures.at))) is not None:
-            read += _find_window(run, key, at, measures.last).tolist()
+    until = end(run, measures.at)
+    read = [at for key in measures.ys for at in select(run, key, until, measures.last).tolist()]
     if read and measures.target is not None:
         read.append(reached(run, measures.ys[0], measures.target, measures.at))
     return max((value(run, MISSING, at) or 0 for at in read), default=0)
