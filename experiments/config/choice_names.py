@@ -37,10 +37,13 @@ METHODS = {
     ("DFedAvgM",): "algorithm=dpsgd local_steps=5 optimizer=momentum",
     ("Scaffnew",): "algorithm=proxskip algorithm.p=0.2 topology=complete",
     ("SwarmSGD",): "algorithm=adpsgd local_steps=4",
+    ("EAMSGD",): "algorithm=easgd optimizer=momentum optimizer.nesterov=true",
+    ("Q1-G",): "algorithm=example/q1",
+    ("Q2-G",): "algorithm=example/q2",
     ("Epidemic Learning",): "schedule=epidemic schedule.s=3",
     ("Moshpit SGD",): "n=9 schedule=p_peer_hypercube schedule.p=2",
 }
-_ONLY_NEAREST = {"DFedAvgM", "Scaffnew", "SwarmSGD", "Moshpit SGD"}
+_ONLY_NEAREST = {"DFedAvgM", "Scaffnew", "SwarmSGD", "EAMSGD", "Moshpit SGD"}
 _ABSENT = {"admm", "dadmm", "consensusadmm", "gtsarah", "gtsaga"}
 
 

@@ -36,7 +36,7 @@ def test_the_suggested_options_exist():
         ("dsgt", "Use algorithm=gradient_tracking"),
         ("Push-Sum", "Use algorithm=sgp"),
         ("swarm_sgd", "similar method .* Use algorithm=adpsgd local_steps=4"),
-        ("dcd_psgd", "Use recipe=dcd_psgd"),
+        ("EAMSGD", "similar method .* Use algorithm=easgd optimizer=momentum"),
         ("LocalSGD", "Use recipe=local_sgd"),
         ("D-PSGD", "Did you mean dpsgd"),
         ("gt_saga", "not included"),
