@@ -69,7 +69,7 @@ Version 18 changed only the records beside the checkpoints.
 
 Version 19 added the traffic of all workers, with the absent ones: `ledger` to the command's real live runs and its synchronous
 runs with faults, and `gossip_ledger` to a wrapped worker. Without it, the meters and `sent` give that traffic. Synchronous runs
-also have `missed_steps` once a worker has been absent.
+also have `missed_steps` once a worker has been absent, and their timeline has `paused` while an idle worker is paused.
 """
 
 import math

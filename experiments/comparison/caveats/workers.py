@@ -11,6 +11,7 @@ from experiments.comparison.readings import end, select
 from experiments.comparison.selection import labels
 from experiments.record.evaluation.keys import MISSING
 from experiments.record.provenance.effective import uses_graph
+from experiments.record.provenance.settings import dump
 from experiments.record.records import Run
 
 _HUB = 2  # the factor by which a hub's degree exceeds the mean, and its row's imbalance that of another row
@@ -29,13 +30,21 @@ def find_missing_workers(groups: Groups, measures: Measures) -> dict[str, str]:
 
 def _count_missing(run: Run, measures: Measures) -> float:
     """Return the most workers that are missing in any evaluation behind the run's cells."""
-    if MISSING not in run.columns:
+    is_former = MISSING not in run.columns and "workers" in run.columns and not _has_kills(run)
+    if MISSING not in run.columns and not is_former:
         return 0
     until = end(run, measures.at)
     read = [at for key in measures.ys for at in select(run, key, until, measures.last).tolist()]
     if read and measures.target is not None:
         read.append(reached(run, measures.ys[0], measures.target, measures.at))
+    if is_former:  # a record from before 0.20.0 has only the present workers
+        n = run.config.get("n", 0)
+        return max((n - (value(run, "workers", at) or n) for at in read), default=0)
     return max((value(run, MISSING, at) or 0 for at in read), default=0)
+
+
+def _has_kills(run: Run) -> bool:
+    return "Kill" in dump(run.config.get("faults"))
 
 
 def find_hubs(groups: Groups, measures: Measures) -> dict[str, str]:
@@ -54,17 +63,18 @@ def find_hubs(groups: Groups, measures: Measures) -> dict[str, str]:
     all_have_axis = all("busiest" in run.columns for runs in groups.values() for run in runs)
     found: dict[str, str] = {}
     for label, ratio in ratios.items():
-        if ratio >= _HUB * min(ratios.values()) and _may_have_hub(groups[label][0]):
+        if ratio >= _HUB * min(ratios.values()) and _has_hub(groups[label][0]):
             fact = f"the traffic is a mean, and the busiest worker sends {round(ratio, 1):g} times as much"
             found[label] = Note(fact, "Compare x=busiest too") if all_have_axis else fact
     return found
 
 
-def _may_have_hub(run: Run) -> bool:
-    """Return False if the recorded degrees are nearly equal. Only chance or speed then makes one worker busier."""
-    entries = (run.header.get("mixing") or {}).get("entries", ()) if uses_graph(run.config) else ()
-    degrees = Counter(j for i, j, _ in entries if i != j)
-    return not degrees or max(degrees.values()) >= _HUB * fmean(degrees.values())
+def _has_hub(run: Run) -> bool:
+    """Return whether a run has a server or very unequal degrees. Otherwise only chance or speed makes one worker busier."""
+    if not uses_graph(run.config):
+        return True
+    degrees = Counter(j for i, j, _ in (run.header.get("mixing") or {}).get("entries", ()) if i != j)
+    return bool(degrees) and max(degrees.values()) >= _HUB * fmean(degrees.values())
 
 
 def _has_separate_server(run: Run) -> bool:

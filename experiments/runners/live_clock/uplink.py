@@ -79,7 +79,7 @@ class Uplink:
             return None
         state_dict = self._checkpoint
         self._checkpoint = None  # so that its memory is freed once the caller has loaded it
-        return state_dict, self._welcome["steps"]
+        return state_dict | {"seconds": self._welcome["seconds"]}, self._welcome["steps"]
 
     def await_start(self) -> None:
         """Report that this worker is ready, and wait until all are."""

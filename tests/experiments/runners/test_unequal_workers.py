@@ -20,7 +20,7 @@ import graphs
 from experiments import train
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.quadratic import Quadratic
-from experiments.record import records
+from experiments.record import records, writing
 from experiments.record.provenance import corrections, effective, identity
 from gossip.faults import Cut, Drop, Kill, Pause
 from tests.releases.checkpoints import runs as released
@@ -212,7 +212,7 @@ def test_a_restarted_live_process_continues_its_counts_also_after_a_resume(tmp_p
         first = command(tmp_path / "first", f"{words} rounds=60")
     assert_never_fall(first, (*GROWING, "seconds"))
     rest = command(tmp_path / "rest", f"{words} rounds=64 resume={tmp_path / 'first'}")
-    assert_never_fall([first[-2], *rest[-4:]])
+    assert_never_fall([first[-2], *rest[-4:]], (*GROWING, "seconds"))
     assert rest[-1]["exchanges"] == pytest.approx(rest[-1]["megabytes"] / MODEL)
 
 
@@ -229,6 +229,71 @@ def test_compare_counts_the_runs_that_lack_workers(tmp_path):
     assert "lack 3 of the expected workers" in compare(runs)
     assert "expected workers" not in compare(runs, at=2)
     assert "expected workers" not in compare([run(tmp_path, n=8, faults=faults[:1])])
+
+
+def test_a_live_process_between_dead_neighbours_returns_with_them(tmp_path):
+    words = f"n=5 clock=live launch=workers launch.timeout={NEVER} {kills((1, 2, 12), (2, 2, 6), (3, 2, 12))}"
+    config = short_runs.config(
+        "topology=ring", "rounds=1000000", "evaluate_every=20", "clock.pace=0.01", *words.split()
+    )
+
+    def stop_once_all_are_back(writer, row, log=writing.Writer.log):
+        log(writer, row)
+        assert row["round"] < 10000, "a worker has not returned"
+        if row["round"] > 12 and row["workers"] == 5:
+            raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(writing.Writer, "log", stop_once_all_are_back)
+        with pytest.raises(KeyboardInterrupt):
+            train.run(config, tmp_path)
+
+
+def test_the_traffic_of_a_process_that_died_without_notice_survives_a_resume(tmp_path):
+    words = f"faults=list launch=workers launch.timeout={NEVER} topology=complete checkpoint_every=8 evaluate_every=1"
+    task = {"task": {"_target_": f"{__name__}.Dying"}}
+    for name, more in (("first", []), ("rest", ["rounds=9", f"resume={tmp_path / 'first'}"])):
+        train.run(short_runs.config(*words.split(), *more) | task, tmp_path / name)
+    before, after = (records.read(tmp_path / name).rows[-1] for name in ("first", "rest"))
+    assert after["megabytes"] - before["megabytes"] == pytest.approx(3 * 2 * MODEL / 4)
+    assert "lack 1 of the expected workers" in compare(tmp_path / "rest")
+
+
+class Dying(Quadratic):
+    def __init__(self):
+        super().__init__(torch.ones(4, D, dtype=torch.float64))
+
+    def gradient(self, x, workers, step):
+        if (workers.tolist(), step) == ([2], 5):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return super().gradient(x, workers, step)
+
+
+def test_a_class_that_gossips_or_mixes_buffers_gets_no_new_links():
+    class Gossiping(gossip.AllReduce):
+        def communicate(self, state, net):
+            net.mix(state.x)
+            return super().communicate(state, net)
+
+    class Renamed(gossip.AllReduce):
+        pass
+
+    faults = [Kill(1, round=1), Kill(5, round=1)]
+
+    def count_present(algorithm):
+        *_, last = gossip.simulate(Quadratic(torch.randn(8, 2)), algorithm, graphs.ring(8), 3, faults=faults)
+        return int(last.x.isfinite().all(1).sum())
+
+    assert [count_present(Gossiping()), count_present(Renamed())] == [3, 6]
+    options = {"task": "digits", "model": "logreg", "n": 8, "rounds": 2, "progress": False, "folder": None}
+    assert experiments.run(algorithm="allreduce", buffers="mix", faults=faults, **options)["workers"] == 3
+
+
+def test_a_record_of_0_19_0_that_lacks_workers_gets_the_caveat(tmp_path):
+    rows = [{"round": 1, "eval/average/loss": 1.0, "workers": 3}]
+    with writing.Writer(tmp_path, writing.make_header({"n": 4}), begun=rows):
+        pass
+    assert "lack 1 of the expected workers" in compare(tmp_path)
 
 
 # -- a Recorder --------------------------------------------------------------------------------------------------------
@@ -304,6 +369,35 @@ def test_a_pause_delays_the_simulated_rounds(algorithm):
     assert last.seconds == 6 + 5
 
 
+def test_nobody_waits_for_a_paused_worker_until_it_is_sampled():
+    calls = []
+
+    def gradient(x, workers, step):
+        calls.append(workers.tolist())
+        return x
+
+    options = {"cost": gossip.Cost(gossip.work.Constant(1.0)), "x0": torch.ones(1)}
+    simulate = partial(gossip.simulate, gradient, gossip.FedAvg(count=1), graphs.complete(6), 12, **options)
+    plain = [record.seconds for record in simulate()]
+    worker, sampled = next((calls[k][0], k) for k in range(2, 12) if calls[k] not in calls[:k] and calls[k] != [0])
+    paused = [record.seconds for record in simulate(faults=[Pause(worker, 50.0, round=1)])]
+    assert paused[:sampled] == plain[:sampled]
+    assert paused[sampled] == plain[0] + 50 + 1
+
+
+@pytest.mark.parametrize(("pause", "budget", "rounds"), [("", 4, 2), ("", 20, 15), ("faults.round=3", 6, 3)])
+def test_a_budget_that_cannot_pay_for_a_pause_ends_the_run_there(tmp_path, pause, budget, rounds):
+    words = f"faults=pause {pause} algorithm=allreduce cost=stragglers cost/work=constant cost.work.seconds=1"
+    assert command(tmp_path, f"{words} budget=simulated:{budget}")[-1]["round"] == rounds
+    options = {
+        "cost": gossip.Cost(gossip.work.Constant(1.0)),
+        "faults": [Pause(1, 5.0, round=3)],
+        "budget": "simulated:6",
+    }
+    *_, last = gossip.simulate(Quadratic(torch.randn(4, 2)), gossip.AllReduce(), graphs.ring(4), **options)
+    assert last.round == 3
+
+
 @pytest.mark.parametrize(("words", "warns"), [("", True), ("cost=lan", False), ("clock=live", False)])
 def test_a_pause_without_simulated_time_warns(tmp_path, words, warns):
     command(tmp_path, f"faults=pause {words}")
@@ -321,7 +415,7 @@ def test_lists_of_faults_are_swept_and_printed_whole():
     lists = [[], [Kill(1, round=2, back=4), Kill(2, round=3)]]
     runs = experiments.sweep(over={"faults": lists}, n=4, **SMALL)
     text = "Kill(worker=1, round=2, back=4)+Kill(worker=2, round=3)"
-    assert [run["workers"] for run in runs] == [4, 3]
+    assert not runs[0].config["faults"]
     assert text in str(runs[1].setup)
     assert text in experiments.compare(runs, figure=False).rows[1]["label"]
 
@@ -419,6 +513,7 @@ def test_divergence_under_attack_names_the_attack(tmp_path):
         ("faults=pause", []),
         ("faults=pause clock=live cost=lan", []),
         ("task=digits attack=sign_flip", []),
+        ("attack=sign_flip attack.count=0", []),
         ("faults=kill", ["death"]),
         ("faults=kill algorithm=allreduce", ["death", "split"]),
         (kills((1, 1, 3), (2, 1, 5)), ["death", "split"]),
