@@ -12,6 +12,7 @@ from experiments.record.evaluation import keys
 from experiments.record.files import parse_json_object, read_regular_file
 from experiments.record.names import CONFIG_KEY
 
+LAST_ROW = "last_row"  # in the status: the round of the last evaluation, unless that is `done`
 STATUS_KEY = f"{CONFIG_KEY}_status"  # in the summary: the fields of run.json, as text
 NONFINITE = "nonfinite"
 # For the next three, see `experiments.record.tracking.wandb_attempts`.
@@ -58,6 +59,8 @@ def summarize_status(folder: Path) -> dict[str, str]:
     stored = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
     keys = ("status", "done", "planned", "overrides", "notes", "events", "gradients_per_step", records.UNCONFIRMED)
     status = {key: stored[key] for key in keys if key in stored}
+    if (last_row := (stored.get("summary") or {}).get("round", 0)) != status.get("done", last_row):
+        status[LAST_ROW] = last_row  # a user's loop has trained on after it
     status["reason"] = (stored.get("reason") or "")[-_LONGEST_REASON:] or None
     status["folder"] = _shorten(folder)  # `compare` lists runs in the order of their folders
     summary = {

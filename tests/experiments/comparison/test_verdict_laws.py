@@ -152,16 +152,30 @@ def test_an_early_third_row_keeps_the_verdict_between_the_others(tmp_path, at, l
     text = "\n".join(result.notes)
     assert "; better: Beta" in text
     assert ("not judged, as the rows are read at different points: Gamma" not in text) == is_tested
+    assert ("not tested against Gamma" not in text) == is_tested
     assert list_bold(result) == bold
 
 
-@pytest.mark.parametrize(("bytes", "marked"), [(0.1, []), (2.0, ["Beta"])])
+@pytest.mark.parametrize(("bytes", "marked"), [(0.1, ["Gamma"]), (2.0, ["Beta"])])
 def test_no_asterisk_beside_an_untested_cheaper_row(tmp_path, bytes, marked):
     write(tmp_path, "Alpha", 100, 10, bytes=1.0)
     write(tmp_path, "Beta", 100, 10, lead=0.01)
     write(tmp_path, "Gamma", 100, 60, bytes=bytes)
+    write(tmp_path, "Gamma2", 100, 60, bytes=3.0)
     result = compare(tmp_path, y=ACCURACY, x="megabytes", figure=False)
     assert [row["label"] for row in result.rows if row.marked] == marked
+
+
+def test_a_row_without_the_cost_or_the_value_leaves_the_other_verdicts(tmp_path):
+    write(tmp_path, "Alpha", 100, 10, bytes=1.0)
+    write(tmp_path, "Beta", 100, 10, lead=0.01)
+    for seed in range(3):
+        config = {"algorithm": {"_target_": "gossip.Gamma"}, "n": 4, "seed": seed, "clock": {"kind": "lockstep"}}
+        rows = [{"round": 100, ACCURACY: 0.1 + seed / 100}]
+        with writing.Writer(tmp_path / f"Gamma{seed}", writing.make_header(config), begun=rows):
+            pass
+    assert [row["label"] for row in compare(tmp_path, x="megabytes", figure=False).rows if row.marked] == ["Beta"]
+    assert "as runs have no value there: Gamma" in str(compare(tmp_path, at="round:50", baseline="Alpha", figure=False))
 
 
 @pytest.mark.parametrize(("seeds", "remark"), [(SEEDS[:1], "not tested"), (SEEDS, "not significant")])

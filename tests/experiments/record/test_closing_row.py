@@ -1,6 +1,7 @@
 """What a `Recorder` keeps and says when a loop logs after `finish()`, logs its start again, or trains on after its last row."""
 
 import logging
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -8,7 +9,8 @@ import torch
 import experiments
 import gossip
 import graphs
-from experiments.record import records, writing
+from experiments.comparison.selection import wandb_runs
+from experiments.record import records, wandb_summary, writing
 from experiments.record.evaluation.live_metrics import BEFORE_FINAL_ROUNDS, FINAL_ROUNDS
 from tests.support import NEVER, launch, made_once, values
 from tests.support.single_worker import alone  # noqa: F401
@@ -32,7 +34,7 @@ class Warnings(logging.Handler):
         self.texts.append(record.getMessage())
 
 
-def job(transport, folder, method, epochs, name="loss", start=None):
+def job(transport, folder, method, epochs, name="loss", start=None, every=1, last_name=None):
     """Train for some epochs or resume, and evaluate once more at the end. Return the warnings and the record's rows."""
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 1)
@@ -56,8 +58,9 @@ def job(transport, folder, method, epochs, name="loss", start=None):
                 loss = (model(x) - x.sum(1, keepdim=True) - 2 * transport.rank).square().mean()
                 loss.backward()
                 optimizer.step()
-            record.log(evaluate, loss=loss)
-        record.log(evaluate)
+            if (epoch.number + 1) % every == 0:
+                record.log(evaluate, loss=loss)
+        record.log({last_name: 1.0} if last_name else evaluate)
     logging.getLogger("gossip").removeHandler(caught)
     return [text for text in caught.texts if "already has a value" in text], transport.rank or records.read(folder).rows
 
@@ -73,6 +76,9 @@ def _run_jobs(rank, size, store, root):
         job(transport, root / case, "local", 3, start=start)
         found[case] = job(transport, root / case, "local", 5, start=start)
     found["long name"] = job(transport, root / "long", "local", 3, name="loss" * 44)
+    job(transport, root / "test", "local", 3, last_name="test_loss")
+    for epochs in (3, 4):
+        found["sparse"] = job(transport, root / "sparse", "local", epochs, every=2)
     gossip.disconnect()
     return found
 
@@ -116,6 +122,16 @@ def test_an_extended_run_gets_the_earlier_values_back(jobs, method):
         assert without_times(rows) == without_times(found[method, "whole"][1])
 
 
+def test_only_a_metric_that_was_logged_after_finish_gets_the_caveat(jobs):
+    folder = jobs[0] / "test"
+    assert "finish()" not in str(experiments.compare(folder, y=WORST, figure=False))
+    assert "also evaluate after the last step" in str(experiments.compare(folder, y="test_loss", figure=False))
+
+
+def test_an_extended_curve_has_no_point_that_was_measured_only_after_finish(jobs):
+    assert [row["round"] for row in jobs[1]["sparse"][1] if WORST in row] == [3, 6]
+
+
 def test_a_script_that_logs_its_start_again_gets_a_warning_only_for_a_lost_value(jobs):
     _, found = jobs
     warnings, rows = found["start"]
@@ -144,6 +160,34 @@ def test_a_loop_that_trains_on_after_its_last_row_says_where_it_was_read(alone, 
             if step % 50 == 0:
                 record.log({"accuracy": 0.5})
     assert "read at 51 % of the run" in str(experiments.compare(tmp_path, figure=False))
+
+
+def test_wandb_holds_a_loop_that_trains_on_after_its_last_row(alone, tmp_path):  # noqa: F811
+    optimizer = make_optimizer(alone)
+    with experiments.Recorder(optimizer, tmp_path) as record:
+        optimizer.step()
+        record.log({"accuracy": 0.5})
+        optimizer.step()
+    history = [{"round": 1, "eval/average/accuracy": 0.5}]
+    summary = wandb_summary.summarize_status(tmp_path)
+    remote = SimpleNamespace(
+        config={}, id="a", state="finished", created_at="", summary_metrics=summary, scan_history=lambda: history
+    )
+    assert wandb_runs._convert_run(tmp_path, remote, False).status["done"] == 2
+
+
+def test_a_best_state_does_not_move_the_metrics_of_its_row(alone, tmp_path):  # noqa: F811
+    optimizer = make_optimizer(alone)
+    with experiments.Recorder(optimizer, tmp_path) as record:
+        for step in range(1, 11):
+            optimizer.step()
+            if step % 3 == 0:
+                record.log({"accuracy": 0.5})
+                best = optimizer.state_dict()
+        record.log(loss=1.0)
+        optimizer.load_state_dict(best)
+        record.log({"test_accuracy": 0.5})
+    assert "read at 90 % of the run" in str(experiments.compare(tmp_path, y="accuracy", figure=False))
 
 
 def test_loops_that_test_their_best_state_keep_their_verdict(alone, tmp_path):  # noqa: F811

@@ -23,13 +23,16 @@ def test_final_rounds_count_in_the_bytes_and_earlier_metrics_are_kept(tmp_path):
     summary = format_summary(last)
     assert "7 final gossip rounds" in summary
     assert f"Before the final rounds: consensus distance {last[f'{BEFORE}consensus/distance']:.6g}" in summary
-    assert describe_live_runs({"a": [SimpleNamespace(columns=Columns.of([last]))]})[0].startswith(
-        "a: the last evaluation follows"
-    )
+    assert describe_live_runs({"a": [SimpleNamespace(columns=Columns.of([last]), config={"launch": {}})]}, [])[
+        0
+    ].startswith("a: the last evaluation follows")
 
 
 @pytest.mark.parametrize(("skipped", "is_mentioned"), [(0.05, False), (0.85, True)])
 def test_only_a_large_share_of_skipped_exchanges_is_mentioned(skipped, is_mentioned):
     last = {"round": 50, "megabytes": 1.0, "seconds": 1.0, "live/skipped": skipped, "live/final_rounds": 0}
     assert ("5 % of their exchanges" in format_summary(last)) == is_mentioned
-    assert len(describe_live_runs({"a": [SimpleNamespace(columns=Columns.of([last]))]})) == is_mentioned
+    assert (
+        len(describe_live_runs({"a": [SimpleNamespace(columns=Columns.of([last]), config={"launch": {}})]}, []))
+        == is_mentioned
+    )
