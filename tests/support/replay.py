@@ -12,6 +12,7 @@ from torch.nn import functional
 import gossip
 import graphs
 from experiments.data.tasks.quadratic import quadratic
+from gossip._replay import choice
 from gossip._utils import native
 from gossip.clocks.asynchronous.run import AsynchronousRun
 
@@ -39,6 +40,13 @@ class Normalized(gossip.Algorithm):
 
 def make_task(n=N, d=D, dtype="float64", sigma=0.1):
     return quadratic(n, d, curvature=(0.5, 2), sigma=sigma, dtype=dtype)
+
+
+def restart_stopwatch(monkeypatch, seconds=0.0):
+    """Let the note on `compile` come as in a new process, after so many seconds."""
+    monkeypatch.setattr(choice, "SLOW_SECONDS", seconds)
+    monkeypatch.setattr(choice._Stopwatch, "seconds", 0.0)
+    monkeypatch.setattr(choice._Stopwatch, "has_told", False)
 
 
 @contextlib.contextmanager

@@ -1,11 +1,13 @@
 """A compiled run stops, resumes, diverges and warns as an ordinary one does, whatever the compiler and the cache do."""
 
 import copy
+import itertools
 import os
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,7 +21,18 @@ from gossip._utils import native
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
 from tests.support import slow_unless
-from tests.support.replay import DECLINED, RING, SGD, D, N, collect_warnings, compare, make_task, needs_compiler
+from tests.support.replay import (
+    DECLINED,
+    RING,
+    SGD,
+    D,
+    N,
+    collect_warnings,
+    compare,
+    make_task,
+    needs_compiler,
+    restart_stopwatch,
+)
 
 pytestmark = needs_compiler
 ROUNDS = 40
@@ -172,11 +185,23 @@ def test_slow_rounds_return_to_python_sooner(seconds, rounds, monkeypatch):
     ],
 )
 def test_slow_run_hears_of_the_option_once_if_it_could_use_it(seconds, options, count, monkeypatch, caplog):
-    monkeypatch.setattr(choice, "SLOW_SECONDS", seconds)
+    restart_stopwatch(monkeypatch, seconds)
     list(
         gossip.simulate(**{"task": make_task(), "algorithm": gossip.DPSGD(SGD), "mixing": RING, "rounds": 5} | options)
     )
     assert caplog.text.count("With compile=true") == count
+
+
+@needs_compiler
+def test_short_runs_of_a_process_count_together_and_hear_once(monkeypatch, caplog):
+    restart_stopwatch(monkeypatch, 12)
+    ticks = itertools.count()
+    monkeypatch.setattr(choice, "time", SimpleNamespace(perf_counter=lambda: next(ticks)))  # a second for each round
+    notes = []
+    for overlap, rounds in [(False, 5), (True, 20), (False, 5), (True, 5), (False, 5), (False, 20)]:
+        list(gossip.simulate(make_task(), gossip.DPSGD(SGD), RING, rounds, overlap=overlap))
+        notes.append(caplog.text.count("With compile=true"))
+    assert notes == [0, 0, 0, 0, 1, 1]  # rounds with overlap cannot compile, so they neither count nor use up the note
 
 
 # -- the compiler and the cache --------------------------------------------------------------------------------------
