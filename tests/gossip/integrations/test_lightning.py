@@ -5,7 +5,7 @@ import torch
 
 import gossip
 import graphs
-from tests.gossip.integrations import callbacks, saves, straggler
+from tests.gossip.integrations import callbacks, own_saves, saves, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
@@ -13,6 +13,7 @@ NAMES = [
     "released",
     "straggler",
     *saves.LIGHTNING,
+    *own_saves.LIGHTNING,
     "lightning/CopiesAverage/",
     "lightning//EMAWeightAveraging",
     "lightning//BackboneFinetuning",
@@ -109,6 +110,8 @@ def check(name, folder):
                 fitted(ref.Case(method), folder)
     elif name in saves.LIGHTNING:
         saves.LIGHTNING[name](folder)
+    elif name in own_saves.LIGHTNING:
+        own_saves.LIGHTNING[name](folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

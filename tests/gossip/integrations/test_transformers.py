@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import graphs
-from tests.gossip.integrations import callbacks, saves, straggler
+from tests.gossip.integrations import callbacks, own_saves, saves, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
@@ -12,6 +12,7 @@ NAMES = [
     "released",
     "straggler",
     *saves.TRAINER,
+    *own_saves.TRAINER,
     "trainer/CopiesAverage/",
     "dpsgd",
     "choco, overlap",
@@ -85,6 +86,8 @@ def check(name, folder):
         straggler.check(straggler.in_trainer, folder)
     elif name in saves.TRAINER:
         saves.TRAINER[name](folder)
+    elif name in own_saves.TRAINER:
+        own_saves.TRAINER[name](folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

@@ -1,0 +1,162 @@
+"""Shows the workers' average to the hooks that a framework calls to write a checkpoint, which have not asked for it."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from gossip.integrations.training import Training, at_average
+from gossip.wrapping._model.changes import compute_checksum
+from gossip.wrapping.base import get_manager
+
+
+class HookAverage:
+    """The `ImplicitAverage` of one training. Every rank must call `enter` and `set_aside`.
+
+    Args:
+        keeps_writes: whether the worker goes on from weights that a hook has loaded and left in the model.
+    """
+
+    def __init__(self, training: Training, keeps_writes: bool) -> None:
+        self._training = training
+        self._keeps_writes = keeps_writes
+        self._stack: contextlib.ExitStack | None = None
+        self._holders = 0
+
+    @property
+    def is_shown(self) -> bool:
+        return self._stack is not None
+
+    def enter(self) -> None:
+        """Show the average, unless the model has it already."""
+        if self._training.is_average:
+            return
+        self._stack = contextlib.ExitStack()
+        self._stack.enter_context(self._training.averaged())
+        self._marks = self._training.marks() if self._keeps_writes else None
+        self._params = self._training.optimizer.row.params
+        self._versions = [p._version for p in self._params]
+        self._checksums = [compute_checksum(p) for p in self._params]
+        get_manager(self._training.optimizer).implicit_average = self
+
+    def leave(self) -> None:
+        """Give the model the worker's own weights again."""
+        for tensor, _, values in self._leave():
+            tensor.data.copy_(values)
+
+    def _leave(self) -> list[tuple[Tensor, Tensor, Tensor]]:
+        """Leave, and return each tensor that a hook has written, with the memory and the values that it had."""
+        if self._stack is None:
+            return []
+        written = [] if self._marks is None else self._training.copy_written(self._marks)
+        written = [(tensor, tensor.data, values) for tensor, values in written]
+        get_manager(self._training.optimizer).implicit_average = None
+        stack, self._stack = self._stack, None
+        stack.close()
+        return written
+
+    def enter_together(self) -> None:
+        """Like `enter`, also if a hook has made only some ranks leave."""
+        if not self._training.finished and not all(self._gather(self._training.is_average)):
+            self.leave()
+            self.enter()
+
+    def _gather(self, value: bool) -> list[bool]:
+        return self._training.optimizer.transport.gather(value, "save, which every rank must call")
+
+    @contextlib.contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Within this context, show the worker's own weights, even while a hook has swapped in a moving average."""
+        if not any(self._gather(self.is_shown)):
+            yield
+            return
+        written = self._leave()
+        yield
+        self.enter()
+        for tensor, memory, values in written:
+            tensor.data = memory.copy_(values)
+
+    def average(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context with the average of the present weights. Until a hook writes to them, one rank alone may enter it."""
+        if not self.is_shown:
+            return self._training.averaged()
+        was_written = self._versions != [p._version for p in self._params] or self._has_other_values()
+        return at_average(self._training.optimizer) if was_written else self._hold()
+
+    def _has_other_values(self) -> bool:
+        return self._checksums != [compute_checksum(p) for p in self._params]
+
+    @contextlib.contextmanager
+    def _hold(self) -> Iterator[None]:
+        self._holders += 1
+        try:
+            yield
+        finally:
+            self._holders -= 1
+
+    @contextlib.contextmanager
+    def average_again(self) -> Iterator[None]:
+        with self._hold(), self._training.swapped_in_averaged():
+            yield
+
+    def leave_if_unused(self) -> None:
+        # A hook that has loaded other weights will put the average back, which must not replace the worker's own.
+        if not self._holders and not self._has_other_values():
+            self.leave()
+
+
+class SavingCalls:
+    """Keeps an average that was entered for a save until the outermost of the framework's watched calls returns."""
+
+    def __init__(self) -> None:
+        self.averages: Sequence[HookAverage] = ()
+        self._depth = 0
+        self._has_shown = False
+
+    def show(self) -> None:
+        """Enter the averages. Only the first call within a watched one communicates, so later ones may be rank 0's alone."""
+        for average in () if self._has_shown else self.averages:
+            average.enter()
+        self._has_shown = True
+
+    def show_together(self) -> None:
+        """Enter the averages if a watched call is running. Every rank must call it."""
+        for average in self.averages if self._depth else ():
+            average.enter_together()
+            self._has_shown = True
+
+    def watch(
+        self, owner: Any, name: str, before: Callable[[], None] | None = None
+    ) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which the calls of a method are watched, and begin with `before`."""
+        return around(owner, name, functools.partial(self._call, before))
+
+    def _call(self, before: Callable[[], None] | None, method: Callable[[], Any]) -> Any:
+        self._depth += 1
+        try:
+            if before is not None:
+                before()
+            return method()
+        finally:
+            self._depth -= 1
+            if not self._depth:
+                self._has_shown = False
+                for average in reversed(self.averages):
+                    average.leave()
+
+
+@contextlib.contextmanager
+def around(owner: Any, name: str, run: Callable[[Callable[[], Any]], Any]) -> Iterator[None]:
+    """Within this context, let `run` make each call of an object's method. Unlike an override, it encloses any subclass's."""
+    method = getattr(owner, name)
+    was_own = name in vars(owner)
+    setattr(owner, name, functools.wraps(method)(lambda *args, **kwargs: run(lambda: method(*args, **kwargs))))
+    try:
+        yield
+    finally:
+        if was_own:
+            setattr(owner, name, method)
+        else:
+            delattr(owner, name)

@@ -1,0 +1,292 @@
+"""A script's own code that writes a checkpoint sees the average, and leaves the training and its resumes as they were."""
+
+import contextlib
+from functools import partial
+
+import torch
+from torch import nn
+
+import gossip
+import graphs
+from tests.gossip.integrations import reference as ref
+from tests.gossip.integrations.callbacks import (
+    DATA,
+    STEPS,
+    CopiesAverage,
+    Net,
+    PointsAtAverage,
+    flat,
+    lightning_module,
+    sgd,
+)
+
+CHOCO = gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.3)
+SAMPLES = [{"x": x, "labels": 0} for x in DATA]
+
+
+class Script:
+    """Notes each worker's weights after each step, and what its saving code sees."""
+
+    def __init__(self, habit=CopiesAverage):
+        self.habit = habit(Net())
+        self.model = self.habit.model
+        self.seen = []
+
+    def after_step(self):
+        self.habit.after_step()
+        self.last_ema = [each.clone() for each in self.habit.ema]
+
+    def look(self):
+        self.seen.append((len(self.habit.steps), flat(self.model)))
+
+    @contextlib.contextmanager
+    def moving_average(self):
+        self.habit.swap_in()
+        yield
+        self.habit.after_validation()
+
+
+def mean(own):
+    return sum(gossip.connect().gather(own)) / ref.SIZE
+
+
+def assert_close(found, expected):
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
+
+
+def check_script(train, folder, algorithm, first_checkpoint, habit=CopiesAverage, **options):
+    """Run the script beside a plain one, and resume it. Return it."""
+    plain, script, resumed = Script(), Script(habit), Script(habit)
+    train(plain, folder / "plain", algorithm, is_plain=True, **options)
+    train(script, folder / "own", algorithm, **options)
+    train(resumed, folder / "resumed", algorithm, resume=folder / "own" / first_checkpoint, **options)
+    steps = script.habit.steps
+    averages = [mean(own) for own in steps]
+    assert ref.rank() or not torch.allclose(steps[STEPS - 1], averages[STEPS - 1])
+    assert ref.rank() or {step for step, _ in script.seen} >= {STEPS, 2 * STEPS}
+    for step, seen in script.seen:
+        assert_close(seen, averages[step - 1])
+    ref.assert_equal([steps, flat(script.model)], [plain.habit.steps, flat(plain.model)])
+    ref.assert_equal([resumed.habit.steps, flat(resumed.model)], [steps[STEPS:], flat(script.model)])
+    return script
+
+
+def find_mean_moving_average(script):
+    """Return the workers' mean of the moving average after the last step."""
+    named = dict(zip(dict(script.model.named_parameters()), script.last_ema))
+    return mean(nn.utils.parameters_to_vector(named[name] for name in sorted(named)))
+
+
+# -- Lightning -------------------------------------------------------------------------------------------------------
+
+
+def fit(script, folder, algorithm, is_plain=False, resume=None, saves="by epoch", swaps=False, ema=False):
+    import lightning
+    from lightning.pytorch import callbacks as stock
+
+    from gossip.integrations.lightning import GossipStrategy
+
+    class Steps(lightning.Callback):
+        def on_train_batch_end(self, *_):
+            script.after_step()
+
+    class Module(lightning_module(script)):
+        def on_save_checkpoint(self, checkpoint):
+            if not (is_plain or swaps):
+                script.look()
+                if saves == "by epoch":
+                    with self.trainer.optimizers[0].average_model():  # what a script did to get the average
+                        script.look()
+
+    class Looks(lightning.Callback):
+        def on_save_checkpoint(self, *_):
+            if not swaps:
+                script.look()
+
+    class Saves(stock.ModelCheckpoint):
+        def _save_checkpoint(self, trainer, filepath):
+            script.look()
+            if trainer.is_global_zero and saves == "by step":
+                trainer.optimizers[0].state_dict()  # It needs this worker's own weights.
+            super()._save_checkpoint(trainer, filepath)
+            if swaps:
+                with script.moving_average():
+                    super()._save_checkpoint(trainer, str(folder / "ema.ckpt"))
+            script.look()
+
+        def on_train_epoch_end(self, trainer, pl_module):
+            super().on_train_epoch_end(trainer, pl_module)
+            if trainer.is_global_zero:
+                script.look()
+
+    when = {
+        "by epoch": {},
+        "by step": {"every_n_train_steps": STEPS},
+        "after validation": {"save_on_train_epoch_end": False},
+    }
+    saver = (stock.ModelCheckpoint if is_plain else Saves)(folder, "{step}", save_top_k=-1, **when[saves])
+    lightning.Trainer(
+        strategy=GossipStrategy(algorithm, graphs.path),
+        accelerator="cpu",
+        devices=ref.SIZE,
+        max_epochs=2,
+        callbacks=[
+            Steps(),
+            saver,
+            *([] if is_plain else [Looks()]),
+            *([stock.EMAWeightAveraging(decay=0.8)] if ema else []),
+        ],
+        num_sanity_val_steps=0,
+        logger=False,
+        use_distributed_sampler=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    ).fit(
+        Module(),
+        ref.loader(DATA.view(-1, 2, 3)[ref.rank() :: ref.SIZE].flatten(0, 1)),
+        ref.loader(DATA[:2]),
+        ckpt_path=resume,
+    )
+    assert "on_train_epoch_end" not in vars(saver)
+
+
+def check_lightning(folder, algorithm, habit=CopiesAverage, **options):
+    script = check_script(fit, folder, algorithm, f"step={STEPS}.ckpt", habit, **options)
+    if options.get("swaps"):
+        stored = lightning_module(None).load_from_checkpoint(folder / "own" / "ema.ckpt")
+        assert_close(flat(stored.net), find_mean_moving_average(script))
+
+
+def check_second_fit(folder):
+    import lightning
+    from lightning.pytorch.loggers.logger import DummyLogger
+
+    from gossip.integrations.lightning import GossipStrategy
+
+    steps = []
+
+    class Logger(DummyLogger):
+        def log_metrics(self, metrics, step):
+            steps.extend([step] if "gossip/bytes" in metrics else [])
+
+    trainer = lightning.Trainer(
+        strategy=GossipStrategy(gossip.DPSGD(), graphs.path),
+        accelerator="cpu",
+        devices=ref.SIZE,
+        logger=Logger(),
+        log_every_n_steps=1,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    module = lightning_module(None)()
+    for trainer.fit_loop.max_epochs in (1, 2):
+        trainer.fit(module, ref.loader(DATA))
+    assert steps == list(range(2 * STEPS))
+
+
+# -- the Trainer -----------------------------------------------------------------------------------------------------
+
+
+def make_arguments(folder, **more):
+    import transformers
+
+    options = {"num_train_epochs": 2, "per_device_train_batch_size": 2, "learning_rate": 0.1, "save_steps": STEPS}
+    return transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to="none", **options | more)
+
+
+def train(script, folder, algorithm, is_plain=False, resume=None):
+    import transformers
+
+    from gossip.integrations.transformers import GossipTrainer
+
+    class Steps(transformers.TrainerCallback):
+        def on_step_end(self, *_, **__):
+            script.after_step()
+
+    class Looks(transformers.TrainerCallback):
+        def on_save(self, *_, **__):
+            script.look()
+            trainer.save_model(folder / "by rank 0")
+
+    class Saves(GossipTrainer):
+        def save_model(self, output_dir=None, _internal_call=False):
+            script.look()
+            super().save_model(output_dir, _internal_call)
+            if _internal_call:
+                with script.moving_average():
+                    super().save_model(folder / "ema")
+
+        def _save_checkpoint(self, *args, **kwargs):
+            script.look()
+            super()._save_checkpoint(*args, **kwargs)
+            script.look()
+
+    trainer = (GossipTrainer if is_plain else Saves)(
+        script.model,
+        make_arguments(folder),
+        train_dataset=SAMPLES,
+        optimizers=(sgd(script.model), None),
+        callbacks=[Steps(), *([] if is_plain or ref.rank() else [Looks()])],
+        algorithm=algorithm,
+        graph=graphs.path,
+    )
+    trainer.train(resume and str(resume))
+
+
+def check_trainer(folder, algorithm, habit):
+    from safetensors.torch import load_file
+
+    script = check_script(train, folder, algorithm, f"checkpoint-{STEPS}", habit)
+    stored = Net()
+    stored.load_state_dict(load_file(folder / "own" / "ema" / "model.safetensors"))
+    assert_close(flat(stored), find_mean_moving_average(script))
+
+
+def check_later_trainers(folder):
+    """The arguments are the user's again after each call, a second call gossips, and a plain Trainer has DDP."""
+    import transformers
+
+    from gossip.integrations.transformers import GossipTrainer
+
+    class Own(GossipTrainer):
+        def create_optimizer(self, *_):
+            if self.optimizer is None:
+                self.optimizer = sgd(self.model)
+            return self.optimizer
+
+        def compute_loss(self, *args, **kwargs):
+            assert not self.args.average_tokens_across_devices
+            return super().compute_loss(*args, **kwargs)
+
+    args = make_arguments(folder, save_strategy="no", average_tokens_across_devices=True, logging_steps=1)
+    options = {"train_dataset": SAMPLES, "eval_dataset": SAMPLES, "algorithm": gossip.DPSGD(), "graph": graphs.path}
+    model, expected = Net(), Net()
+    trainer = Own(model, args, **options)
+    stock = GossipTrainer(expected, args, optimizers=(sgd(expected), None), **options)
+    for call in ("train", "evaluate", "train"):
+        for each in (trainer, stock):
+            getattr(each, call)()
+            assert each.args is args
+            assert args.average_tokens_across_devices
+            assert not isinstance(each.model_wrapped, nn.parallel.DistributedDataParallel)
+        ref.assert_equal(flat(model), flat(expected))
+    assert trainer.state.log_history[0]["gossip/consensus_distance"] > 0
+    transformers.Trainer(model, args, train_dataset=SAMPLES).train()
+    assert not torch.equal(flat(model), flat(expected))
+    ref.assert_equal(gossip.connect().gather(flat(model)), [flat(model)] * ref.SIZE)
+
+
+LIGHTNING = {
+    "own saves by epoch, with a moving average": partial(check_lightning, algorithm=gossip.DPSGD(), ema=True),
+    "own saves by step": partial(check_lightning, algorithm=CHOCO, saves="by step"),
+    "own saves after validation": partial(check_lightning, algorithm=CHOCO, saves="after validation"),
+    "a save of copied weights": partial(check_lightning, algorithm=CHOCO, swaps=True),
+    "a save of swapped weights": partial(check_lightning, algorithm=CHOCO, habit=PointsAtAverage, swaps=True),
+    "a second fit": check_second_fit,
+}
+TRAINER = {
+    "own saves": partial(check_trainer, algorithm=gossip.DPSGD(), habit=CopiesAverage),
+    "own saves of swapped weights": partial(check_trainer, algorithm=CHOCO, habit=PointsAtAverage),
+    "later trainers": check_later_trainers,
+}
