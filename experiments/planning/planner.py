@@ -1,7 +1,9 @@
 """The planner's entry point, which finds the fastest method, graph and number of local steps for a cost model and a target."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 import gossip
 import graphs
@@ -62,7 +64,10 @@ def plan(
     say("designing graphs for the links, and computing their time per round")
     candidates = entries(search, base, n)
     say(f"there are {len(candidates)} candidates; running pilots of those that may be the fastest")
-    return concluded(search, candidates, seeds)
+    result = concluded(search, candidates, seeds)
+    if result.best.seconds == math.inf:
+        return result
+    return replace(result, warnings=tuple(search.list_warnings(result.best.candidate)))
 
 
 def concluded(search: Search, candidates: Sequence[Found], seeds: int, shown: int = SHOWN) -> Plan:

@@ -17,6 +17,7 @@ from dataclasses import replace
 import gossip
 from experiments.planning.candidates import AVERAGES, BASELINES, Candidate
 from experiments.planning.found import FEWER, Found, may_be_faster, on_the_seeds_of, one_of_each_pair
+from experiments.planning.method_warnings import keep_lag_warning, list_start_warnings
 from experiments.planning.pilot import AROUND, Reached, Target, built, pilot
 from experiments.planning.replay import Meetings, Messages, messages
 from gossip.cost.collectives import graph_of_links
@@ -83,6 +84,7 @@ class Search:
         self.factor: dict[int, float] = {}
         self.pilots = 0
         self.refused: dict[str, str] = {}
+        self._lag_warnings: dict[str, str] = {}  # by the candidate's name
         self.say = say
         self._said = time.monotonic()  # the time of the last progress message
         self._ran = 0.0  # total wall-clock seconds spent in pilots
@@ -98,9 +100,14 @@ class Search:
         rounds = math.ceil((1 + AROUND) * min(rounds, self.rounds))
         config = candidate.config(seed=seed, rounds=rounds, evaluate_every=interval(least))
         began = time.monotonic()
-        reached = self.pilot(config, self.target, self.cost if candidate.asynchronous else None)
+        with keep_lag_warning(self._lag_warnings, candidate.name):
+            reached = self.pilot(config, self.target, self.cost if candidate.asynchronous else None)
         self._ran += time.monotonic() - began
         return reached
+
+    def list_warnings(self, candidate: Candidate) -> list[str]:
+        """Return the warnings that a candidate's run would give at its start, and that of its pilots."""
+        return [*list_start_warnings(candidate), *filter(None, [self._lag_warnings.get(candidate.name)])]
 
     def progress(self, first: Found, left: int) -> None:
         """Report the remaining pilots, their estimated time and the current leader, at most once every `SILENT` seconds."""

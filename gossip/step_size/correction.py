@@ -55,7 +55,9 @@ def noise_gain(eigenvalues: Tensor, gamma: float, delta: float, correction: floa
 
 
 def default_correction(schedule: Schedule, compressor: Any, d: int, gamma: float, beta: float) -> float:
-    """Return the default correction κ: a quarter of the largest stable κ (with s = 4 κ), at most 0.05, or 0 if none is stable.
+    """Return the default correction κ: a quarter of the largest that `noise_gain` finds stable (with s = 4 κ), or else 0.
+
+    It is at most 0.05.
 
     >>> import gossip, graphs
     >>> ring, signs = graphs.as_schedule(graphs.ring(16)), gossip.Sign(bucket=256)

@@ -66,11 +66,13 @@ class CorrectedChoco(Choco):
     With `overlap`, the order of operations is that of `Choco`. On the benchmark's skewed images, that form gained little
     over CHOCO-SGD, and diverged at lower learning rates.
 
-    Both terms amplify compression errors. The default κ is a quarter of the stability limit for the graph, the compressor and γ
-    (see `gossip.step_size.correction.noise_gain`), and at most 0.05. Use a quantizer with 2 to 4 bits. Signs and top-k at their
-    default γ leave no margin for a correction: the default κ is then 0, the method is plain CHOCO-SGD, and a warning says so. Use
-    SGD as the local optimizer; with Adam on skewed data, the method needed more steps than CHOCO-SGD. As in `LEAD`, rounding
-    errors of the running sum accumulate in e over very long runs in float32.
+    Both terms amplify compression errors. The default κ is at most 0.05, and a quarter of the limit at which a linear model
+    with random errors turns unstable (see `gossip.step_size.correction.noise_gain`). That is no guarantee. With
+    `NearestRounding(bits=3)` and no gradients, the default drifts apart on small graphs, and `train` warns of it. Use a
+    quantizer with 2 to 4 bits. Signs and top-k at their default γ leave no margin for a correction: the default κ is then 0,
+    the method is plain CHOCO-SGD, and a warning says so. Use SGD as the local optimizer; with Adam on skewed data, the method
+    needed more steps than CHOCO-SGD. As in `LEAD`, rounding errors of the running sum accumulate in e over very long runs in
+    float32.
 
     Args:
         optimizer, compressor, gamma, offload: see `Choco`.

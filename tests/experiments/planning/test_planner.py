@@ -18,7 +18,7 @@ from experiments.config.cost_file import exchange_seconds
 from experiments.planning.candidates import BASELINES, METHODS, Candidate, every, made_graphs, named_graphs
 from experiments.planning.check import check
 from experiments.planning.found import Found
-from experiments.planning.pilot import Reached, Target, built, pilot, reached
+from experiments.planning.pilot import LAG, Reached, Target, _silence_lag_warnings, built, pilot, reached
 from experiments.planning.planner import entries, plan
 from experiments.planning.processor import busy
 from experiments.planning.report import PARTS, Plan, mixing, scaled, wrapped
@@ -213,6 +213,37 @@ def test_the_plan_says_when_gossip_does_not_win(planned):
         assert (f": {first.candidate.name}. It averages over all workers: gossip does not win" in table) == wins
         assert ("gossip does not win" in table) == wins
         assert ("DiLoCo was tried with one outer optimizer only" in table) != wins
+
+
+def test_table_has_what_the_pilots_measured(planned):
+    entry = replace(planned.found[0], reached=(Reached(10, 1.0), Reached(14, 1.4)), luck=0.5)
+    changed = replace(planned, found=(entry,), warnings=("γ is too large",))
+    row = changed.rows()[0]
+    assert [row[key] for key in ("rounds", "megabytes", "seeds")] == pytest.approx([12, 1.2, 2])
+    assert row["seconds"] == pytest.approx(12 * entry.per_round)
+    head, line, *_, last = str(changed).splitlines()
+    assert (head.split()[-1], line.split()[-2:]) == ("seeds", ["1.2", "2"])
+    assert last == f"warning for {changed.best.candidate.name}: γ is too large"
+
+
+@pytest.mark.parametrize(("gamma", "count"), [(1.0, 1), (0.05, 0)])
+def test_candidate_has_the_warnings_of_its_run(gamma, count):
+    def lagging(config, target, cost):
+        with _silence_lag_warnings():
+            LAG.warning("It lags.")
+        return Reached(1, 1)
+
+    options = (
+        "algorithm=choco",
+        "compressor=topk",
+        "compressor.ratio=0.1",
+        f"algorithm.gamma={gamma}",
+        "topology=ring",
+    )
+    candidate, search = Candidate("CHOCO", "ring", (*QUADRATIC, *options)), Search(WAN, None, pilot=lagging)
+    assert ["beyond the stability limit" in text for text in search.list_warnings(candidate)] == [True] * count
+    search.run(candidate, 0, 10, 10)
+    assert search.list_warnings(candidate)[count:] == ["It lags."]
 
 
 def test_scaled_multiplies_latency_or_compute_time():
