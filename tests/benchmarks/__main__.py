@@ -27,6 +27,7 @@ GROUPS = (
     "comparing",
     "compiled",
     "compiled_rounds",
+    "compiled_sweeps",
     "compress",
     "cost",
     "curves",
