@@ -15,7 +15,7 @@ SERVER = re.search(r"train -m (study=gallery_server .*?) gossip-sgd", PAGE)[1]
 
 
 def test_page_shows_each_shipped_study():
-    studies = {path.stem for path in CONF.glob("study/gallery_*.yaml")}
+    studies = {path.stem for path in CONF.glob("study/gallery_*.yaml")} | {"consensus"}
     assert studies == set(re.findall(r"study=(\w+)", PAGE))
     assert {make_config([f"study={study}"])["study"] for study in studies} == studies
 
@@ -61,3 +61,14 @@ def test_exact_methods_solve_the_lasso_and_prox_dgd_stalls():
     assert distance("algorithm=pg_extra optimizer.lr=0.2") < reached
     assert distance("algorithm=prox_exact_diffusion optimizer.lr=0.4") < reached
     assert distance("algorithm=prox_dgd optimizer.lr=0.025 rounds=900") == pytest.approx(stalled, rel=0.15)
+
+
+@pytest.mark.integration
+def test_quantized_gossip_stalls_as_printed_and_choco_does_not():
+    def error(options):
+        study = "study=consensus compressor=qsgd compressor.levels=256 compressor.bucket=null evaluate_also=null"
+        return mean_of("eval/mean/suboptimality", ends(f"{study} evaluate_every=3000 {options}", SEEDS[:1]))
+
+    assert error("algorithm=choco rounds=500") < 1e-6
+    printed = float(re.search(r"Q2-G at (0\.\d+)", PAGE)[1])
+    assert error("algorithm=example/q2") == pytest.approx(printed, rel=0.1)

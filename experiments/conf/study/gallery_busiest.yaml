@@ -16,5 +16,4 @@ hydra:
     params:
       recipe: parameter_server,dpsgd,choco_sign
       optimizer.lr: 0.2,0.4,0.8,1.6,3.2
-      ++algorithm.gamma: 0.25,0.5,1
       seed: 16000,16001,16002

@@ -1,0 +1,5 @@
+# @package _global_
+algorithm:
+  gamma: 0.125
+compressor:
+  rescaled: false
