@@ -39,7 +39,7 @@ EXPECTED = {
         *TABLE,
         "averaged model",
         "mean ± standard error",
-        r"\* the cheapest .*",
+        r"\* the cheapest, or .*",
         r"note: eval/average/accuracy: .*",
     ],
     "tuned=": [r"note: (each setting has its best|all rows: the result is optimistic|fewer than 5 seeds).*"],

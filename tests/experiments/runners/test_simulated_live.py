@@ -110,4 +110,5 @@ def test_long_message_takes_a_round_trip_more_unless_the_handshake_is_left_out(o
     [("drop", 1), ("kill", 1), ("cut faults.until=301", 1), ("cut", 0), ("rejoin", 0), ("drop clock.consensus=0", 0)],
 )
 def test_only_faults_that_reach_the_final_rounds_outdate_a_stored_result(fault, count):
-    assert len(find_corrections(make_config(f"{SMALL} faults={fault}".split()), since=4)) == count
+    corrections = find_corrections(make_config(f"{SMALL} faults={fault}".split()), since=4)
+    assert [each.revision for each in corrections].count(5) == count

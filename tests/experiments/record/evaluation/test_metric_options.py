@@ -143,8 +143,8 @@ def test_a_resumed_run_may_begin_to_measure(measuring, tmp_path):
 def test_the_sample_has_true_labels_and_nothing_that_is_held_out():
     options = ["n=4", "validation=0.2", "evaluate_train=true"]
     honest, attacked = build(config(*options)), build(config(*options, "attack=label_flip"))
-    index = torch.cat(list(honest.task.partition)).sort().values
-    assert len(index) < honest.task.train.size
+    assert len(torch.cat(list(honest.task.partition))) < honest.task.train.size
+    index = torch.cat([honest.task.partition[i] for i in range(4) if i not in attacked.attack.workers]).sort().values
     assert torch.equal(attacked.metric_options.train.targets, honest.task.targets[index])
 
 
