@@ -42,7 +42,7 @@ def keep_options(config: DictConfig, stored: Mapping[str, Any], overrides: Seque
         given.update(_WARMUP)
     has_recipe_file = any(read_path(each) == "recipe" and each.endswith((".yaml", ".yml")) for each in overrides)
     has_preset = not has_recipe_file and any(config.get(group) in _list_choices(group) for group in ("recipe", "study"))
-    options = _flatten(config)
+    options = before = _flatten(config)
     candidates = {
         key: stored[key]
         for key, default in _DEFAULTS.items()
@@ -63,7 +63,8 @@ def keep_options(config: DictConfig, stored: Mapping[str, Any], overrides: Seque
             if value != OmegaConf.select(config, key, throw_on_resolution_failure=False):
                 OmegaConf.update(config, key, value, merge=False)
                 kept[key] = value
-    if kept:
+    # Another choice may have the same options, apart from switches that are off.
+    if kept and any(value != before.get(key, False) for key, value in _flatten(config).items()):
         text = " ".join(format_override(key, value) for key, value in kept.items())
         warn_once(log, printable(f"resume={config.resume} keeps the checkpoint's {text}.", 4000))
 

@@ -322,3 +322,9 @@ def test_drawing_a_matrix_from_a_file_shows_its_messages_and_warns_of_no_rule(tm
 @pytest.mark.parametrize("n", [6, 16])
 def test_draw_labels_the_axes_of_a_figure_that_pyplot_does_not_manage(make, n):
     assert len(draw(ring(n), ax=make().add_subplot()).texts) == n
+
+
+def test_names_with_dollar_signs_stay_text():
+    ax = Figure().subplots()
+    draw(from_networkx(nx.cycle_graph(["a$_$b", "$1-$2", "c"])), ax=ax)
+    assert [text.get_parse_math() for text in ax.texts] == [False] * 3

@@ -216,3 +216,10 @@ def test_tune_refuses_zip(tmp_path, monkeypatch, capsys):
         tune.main(["over={optimizer.lr: [0.1,0.2]}", "algorithm=dpsgd,extra", "batch=2,4", "zip=algorithm,batch"]) == 2
     )
     assert "zip= works only in a sweep of train" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("subdir", ["${hydra.job.override_dirname}", "${hydra.job.num}_${seed}"])
+def test_job_folders_may_be_named_by_an_interpolation(here, tmp_path, subdir):  # noqa: F811
+    small = ["task=quadratic", "rounds=1", "track=off", "hydra/launcher=basic", "hydra.sweep.dir=named"]
+    here("-m", "n=3,4", "seed=0,1", "zip=n,seed", *small, f"hydra.sweep.subdir={subdir}")
+    assert len(list(tmp_path.glob("named/*/metrics.jsonl"))) == 2
