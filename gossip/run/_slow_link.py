@@ -15,6 +15,8 @@ def warn_of_unused_slow_link(cost: Cost | None, faults: Faults | None, net: Netw
     link = None if cost is None else getattr(cost.links, "_slow_link", None)
     if link is None or (faults is not None and (faults.kills or faults.changes(float("inf")))):
         return  # after a failure, the meter lacks the earlier messages
+    if cost is not None and cost.average == "server":  # which is timed by the worst link
+        return
     i, j = link
     is_used = not net.meter.edges.keys().isdisjoint([(i, j), (j, i)])
     if not net.gather(torch.full((len(net.workers),), is_used)).any() and net.placement.rank == 0:

@@ -26,6 +26,7 @@ from experiments.runners.building import build
 from experiments.runners.trainer import train
 from gossip.step_size import lag, search
 from tests.support import launch, script, values
+from tests.support.wrapped_threads import wrapped_in_threads
 
 ROUNDS = lag.EVERY * (lag.LOOKS + 1)
 SPARSE, BLOCKS = gossip.TopK(0.01), gossip.Sign(bucket=256)
@@ -53,6 +54,33 @@ def said(caplog) -> list[str]:
 def final(task, algorithm, n=4, **options) -> gossip.Record:
     *_, last = gossip.simulate(task, algorithm, graphs.ring(n), ROUNDS, every=ROUNDS, **options)
     return last
+
+
+def test_gossip_alone_gets_no_lag_warning(caplog):
+    task = quarrel(4)
+    starts = task.initial() - task.gradient(task.initial().repeat(4, 1), torch.arange(4), 0)
+    final(task, gossip.Choco(partial(torch.optim.SGD, lr=0.0), compressor=SPARSE), x0=starts)
+    assert not said(caplog)
+
+
+def test_optimizer_without_a_rate_is_watched_too():
+    class Unrated(torch.optim.Optimizer):
+        def __init__(self, params):
+            super().__init__(params, {"lr": None})  # as Adafactor of Transformers
+
+        def step(self, closure=None): ...
+
+    def step(transport):
+        layer = nn.Linear(64, 64)
+        optimizer = gossip.wrap(
+            Unrated(layer.parameters()), gossip.Choco(compressor=SPARSE), graphs.ring(3), transport=transport
+        )
+        for _ in range(lag.EVERY):
+            layer.weight.sum().backward()
+            optimizer.step()
+        return optimizer.steps
+
+    assert wrapped_in_threads(3, step) == [lag.EVERY] * 3
 
 
 @pytest.mark.parametrize(

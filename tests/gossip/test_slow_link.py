@@ -29,6 +29,19 @@ def test_unused_link_changes_nothing_and_warns(caplog):
     assert caplog.text.count(f"{UNUSED} between workers 0 and 3") == 1
 
 
+def test_server_behind_the_worst_link_gets_no_warning(tmp_path, caplog):
+    options = {
+        "task": "quadratic",
+        "algorithm": "allreduce",
+        "cost": "slow_link",
+        "cost.average": "server",
+        "rounds": 2,
+    }
+    usual, slowed = experiments.sweep(over={"cost.links.factor": [1, 100]}, folder=tmp_path, progress=False, **options)
+    assert slowed["simulated"] > usual["simulated"]
+    assert UNUSED not in caplog.text
+
+
 @pytest.mark.parametrize(
     "method",
     [

@@ -1,6 +1,7 @@
 """A user's config keeps its meaning when a release adds a built-in choice of the same name."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -43,7 +44,8 @@ def test_newer_choices_are_those_added_since_0_12():
 @pytest.mark.parametrize("choice", sorted(NEWER_CHOICES))
 def test_users_file_wins_over_each_newer_choice(choice):
     write(f"{choice}.yaml", "# @package _global_\ntask: {mine: 777}")
-    assert compose(f"--config-dir my_configs {'='.join(choice.rsplit('/', 1))}").task.mine == 777
+    group, name = re.fullmatch(r"(.+?)/((?:\w*example/)?[^/]+)", choice).groups()
+    assert compose(f"--config-dir my_configs {group}={name}").task.mine == 777
 
 
 @pytest.mark.parametrize(
@@ -79,3 +81,17 @@ def test_users_file_wins_in_a_sweep(here):  # noqa: F811
     options = "task=quadratic n=2 rounds=1 track=off scheduler=exponential,constant hydra/launcher=basic"
     here("-m", "--config-dir", "my_configs", *options.split(), "hydra.sweep.dir=s")
     assert records.read("s/0").config["scheduler"] == MINE
+
+
+def test_users_study_gets_none_of_the_built_in_values_for_its_methods():
+    method = "study=consensus algorithm=choco compressor=topk"
+    assert compose(method).overlap
+    write("study/consensus.yaml", "# @package _global_\nn: 4")
+    config = compose(f"--config-dir my_configs {method}")
+    assert (config.overlap, config.algorithm.gamma) == (False, None)
+
+
+def test_label_with_the_name_of_a_new_study_stays_a_label():
+    write("experiment/mine.yaml", "# @package _global_\nstudy: consensus\nrounds: 7")
+    config = compose("--config-dir my_configs +experiment=mine")
+    assert (config.study, config.rounds, config.n) == ("consensus", 7, 16)
