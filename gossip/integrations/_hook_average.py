@@ -13,7 +13,7 @@ from gossip.wrapping.base import get_manager
 
 
 class HookAverage:
-    """The `ImplicitAverage` of one training. Every rank must call `enter` and `set_aside`.
+    """The `ImplicitAverage` of one training. Every rank must call `enter`.
 
     Args:
         keeps_writes: whether the worker goes on from weights that a hook has loaded and left in the model.
@@ -33,13 +33,20 @@ class HookAverage:
         """Show the average, unless the model has it already."""
         if self._training.is_average:
             return
-        self._stack = contextlib.ExitStack()
-        self._stack.enter_context(self._training.averaged())
+        self._show(self._training.averaged())
         self._marks = self._training.marks() if self._keeps_writes else None
         self._params = self._training.optimizer.row.params
-        self._versions = [p._version for p in self._params]
+        self._versions = self._read_versions()
         self._checksums = [compute_checksum(p) for p in self._params]
+
+    def _show(self, average: contextlib.AbstractContextManager[None]) -> None:
+        stack = contextlib.ExitStack()
+        stack.enter_context(average)
+        self._stack = stack
         get_manager(self._training.optimizer).implicit_average = self
+
+    def _read_versions(self) -> list[int]:
+        return [p._version for p in self._params]
 
     def leave(self) -> None:
         """Give the model the worker's own weights again."""
@@ -59,30 +66,32 @@ class HookAverage:
 
     def enter_together(self) -> None:
         """Like `enter`, also if a hook has made only some ranks leave."""
-        if not self._training.finished and not all(self._gather(self._training.is_average)):
+        training = self._training
+        if not training.finished and not all(training.optimizer.transport.gather(training.is_average, "save")):
             self.leave()
             self.enter()
-
-    def _gather(self, value: bool) -> list[bool]:
-        return self._training.optimizer.transport.gather(value, "save, which every rank must call")
 
     @contextlib.contextmanager
     def set_aside(self) -> Iterator[None]:
         """Within this context, show the worker's own weights, even while a hook has swapped in a moving average."""
-        if not any(self._gather(self.is_shown)):
+        if not self.is_shown or self._holders:
             yield
             return
+        average = self._training.copy_average()
+        was_written = self._versions != self._read_versions()
         written = self._leave()
         yield
-        self.enter()
+        self._show(average)
         for tensor, memory, values in written:
             tensor.data = memory.copy_(values)
+        if not was_written:
+            self._versions = self._read_versions()
 
     def average(self) -> contextlib.AbstractContextManager[None]:
         """Return a context with the average of the present weights. Until a hook writes to them, one rank alone may enter it."""
         if not self.is_shown:
             return self._training.averaged()
-        was_written = self._versions != [p._version for p in self._params] or self._has_other_values()
+        was_written = self._versions != self._read_versions() or self._has_other_values()
         return at_average(self._training.optimizer) if was_written else self._hold()
 
     def _has_other_values(self) -> bool:
@@ -147,12 +156,24 @@ class SavingCalls:
                     average.leave()
 
 
+class _Enclosed:
+    def __init__(self, method: Callable[..., Any], run: Callable[[Callable[[], Any]], Any]) -> None:
+        self._method = method
+        self._run = run
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._run(functools.partial(self._method, *args, **kwargs))
+
+    def __reduce__(self) -> Any:
+        return self._method.__reduce__()  # A copy of the owner gets its plain method.
+
+
 @contextlib.contextmanager
 def around(owner: Any, name: str, run: Callable[[Callable[[], Any]], Any]) -> Iterator[None]:
     """Within this context, let `run` make each call of an object's method. Unlike an override, it encloses any subclass's."""
     method = getattr(owner, name)
     was_own = name in vars(owner)
-    setattr(owner, name, functools.wraps(method)(lambda *args, **kwargs: run(lambda: method(*args, **kwargs))))
+    setattr(owner, name, functools.update_wrapper(_Enclosed(method, run), method))
     try:
         yield
     finally:

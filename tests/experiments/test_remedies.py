@@ -39,7 +39,17 @@ def test_resume_warns_if_a_function_makes_other_data(run, caplog, seed, warns):
 
     first = run(make, draw=seed, checkpoint_every=2)
     run(make, draw=seed, rounds=4, resume=first.folder)
-    assert ("the data of its loss or gradient" in caplog.text) == warns
+    assert ("the data or other values in its loss" in caplog.text) == warns
+
+
+def test_resume_with_more_workers_gets_no_warning_of_other_data(run, caplog):
+    def make(n):
+        shards = torch.arange(12.0).view(n, -1)
+        return gossip.Problem(lambda x, i: (x - shards[i]).square().mean(), n, [0.0])
+
+    first = run(make, n=3, checkpoint_every=2)
+    run(make, n=6, rounds=4, resume=first.folder, resume_average=True)
+    assert "have changed" not in caplog.text
 
 
 def test_resume_does_not_depend_on_whether_a_factory_was_inspected(run):

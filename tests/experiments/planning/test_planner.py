@@ -223,6 +223,8 @@ def test_table_has_what_the_pilots_measured(planned):
     assert row["seconds"] == pytest.approx(12 * entry.per_round)
     head, line, *_, last = str(changed).splitlines()
     assert (head.split()[-1], line.split()[-2:]) == ("seeds", ["1.2", "2"])
+    leader = replace(entry, luck=1e-9, reached=(Reached(10, 1.0), Reached(20, 2.0), Reached(30, 3.0)))
+    assert f"{15 * entry.per_round:.3g} s with 2 seeds" in str(replace(planned, found=(leader, entry)))
     assert last == f"warning for {changed.best.candidate.name}: γ is too large"
 
 

@@ -1,6 +1,7 @@
 """A script's own code that writes a checkpoint sees the average, and leaves the training and its resumes as they were."""
 
 import contextlib
+import copy
 from functools import partial
 
 import torch
@@ -8,6 +9,7 @@ from torch import nn
 
 import gossip
 import graphs
+from gossip.integrations.derived import tensors_in
 from tests.gossip.integrations import reference as ref
 from tests.gossip.integrations.callbacks import (
     DATA,
@@ -38,6 +40,13 @@ class Script:
 
     def look(self):
         self.seen.append((len(self.habit.steps), flat(self.model)))
+
+    def look_at_state(self, optimizer):
+        """The optimizer's state has the worker's own weights, and the model then has the average again."""
+        state = optimizer.state_dict()
+        self.look()
+        own = self.habit.steps[-1][0]
+        assert any((tensor == own).any() for tensor in tensors_in(state).values())
 
     @contextlib.contextmanager
     def moving_average(self):
@@ -107,7 +116,8 @@ def fit(script, folder, algorithm, is_plain=False, resume=None, saves="by epoch"
         def _save_checkpoint(self, trainer, filepath):
             script.look()
             if trainer.is_global_zero and saves == "by step":
-                trainer.optimizers[0].state_dict()  # It needs this worker's own weights.
+                script.look_at_state(trainer.optimizers[0])
+                assert copy.deepcopy(self).on_train_epoch_end.__self__ is not self
             super()._save_checkpoint(trainer, filepath)
             if swaps:
                 with script.moving_average():
@@ -206,7 +216,7 @@ def train(script, folder, algorithm, is_plain=False, resume=None):
 
     class Looks(transformers.TrainerCallback):
         def on_save(self, *_, **__):
-            script.look()
+            script.look_at_state(trainer.optimizer)
             trainer.save_model(folder / "by rank 0")
 
     class Saves(GossipTrainer):
@@ -218,7 +228,8 @@ def train(script, folder, algorithm, is_plain=False, resume=None):
                     super().save_model(folder / "ema")
 
         def _save_checkpoint(self, *args, **kwargs):
-            script.look()
+            if self.args.should_save:
+                script.look_at_state(self.optimizer)
             super()._save_checkpoint(*args, **kwargs)
             script.look()
 
