@@ -46,7 +46,8 @@ class HookAverage:
         get_manager(self._training.optimizer).implicit_average = self
 
     def _read_versions(self) -> list[int]:
-        return [p._version for p in self._params]
+        """Return what tells of any write. Where writes are kept, hooks swap weights in and back, so only values count."""
+        return [] if self._keeps_writes else [p._version for p in self._params]
 
     def leave(self) -> None:
         """Give the model the worker's own weights again."""

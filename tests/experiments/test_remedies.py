@@ -48,7 +48,8 @@ def test_resume_with_more_workers_gets_no_warning_of_other_data(run, caplog):
         return gossip.Problem(lambda x, i: (x - shards[i]).square().mean(), n, [0.0])
 
     first = run(make, n=3, checkpoint_every=2)
-    run(make, n=6, rounds=4, resume=first.folder, resume_average=True)
+    with pytest.warns(UserWarning, match="resumed by n=6"):
+        run(make, n=6, rounds=4, resume=first.folder, resume_average=True)
     assert "have changed" not in caplog.text
 
 

@@ -122,7 +122,7 @@ def test_plan_lists_candidates_tied_with_the_best():
     close, far, once = found("close", 104, 108, 100, 96), found("far", 200, 210), found("once", 101)
     table = Plan((found("first", 95, 105, 98, 102), close, far, once), (), WAN, Target(0.9), 11, {})
     assert table.tied() == ["close", "once"]
-    assert str(table).endswith("May be as fast as first: close, once. To tell them apart, increase seeds=.")
+    assert str(table).endswith("May be as fast as first: close; once. To tell them apart, increase seeds=.")
     assert Plan((found("first", 100), far), (), None, Target(0.9), 3, {}).tied() == []
 
 
