@@ -664,7 +664,8 @@ def test_law_9_unsupported_overlap_and_local_steps_raise(cls):
         gossip.check(algorithm, schedule, local_steps=0)
 
 
-FILES = sorted({*CONF.glob("*.yaml")} - {CONF / "adpsgd.yaml"})  # which is DPSGD under another clock
+# These two are DPSGD under another clock, and EFDPSGD with other options.
+FILES = sorted({*CONF.glob("*.yaml")} - {CONF / "adpsgd.yaml", CONF / "dcd_psgd.yaml"})
 
 
 def configs() -> dict[str, Path]:

@@ -144,7 +144,7 @@ def test_synced_parameters_stay_fixed_when_frozen_or_restarted_with_zero_lr(size
 def test_shared_model_stays_equal_across_ranks(size, name):
     first, *others = run(disagree, size, name, kind=torch.optim.AdamW)
     assert all(torch.equal(other["common"], first["common"]) for other in others)
-    if "fragments" not in name:  # with fragments, the workers never agree on the whole model
+    if "fragments" not in name and "EASGD" not in name:  # Their workers never agree on the whole model.
         # What a rounded message has left out of the last round is still to come.
         assert movement(first["frozen"]) <= (1e-3 if "message_dtype" in name else 0)
     if not VARIANTS[name].steps_locally:
