@@ -412,12 +412,12 @@ def test_extending_a_run_warns_if_that_moves_its_kill(tmp_path, caplog, words, w
 
 
 def test_lists_of_faults_are_swept_and_printed_whole():
-    lists = [[], [Kill(1, round=2, back=4), Kill(2, round=3)]]
+    lists = [[], [Kill(1, round=2, back=4), Kill(2, round=3)], [Kill(3, round=1)]]
     runs = experiments.sweep(over={"faults": lists}, n=4, **SMALL)
     text = "Kill(worker=1, round=2, back=4)+Kill(worker=2, round=3)"
     assert not runs[0].config["faults"]
     assert text in str(runs[1].setup)
-    assert text in experiments.compare(runs, figure=False).rows[1]["label"]
+    assert sum(text in row["label"] for row in experiments.compare(runs, figure=False).rows) == 1
 
 
 @pytest.mark.parametrize("fault", [Kill, Pause, Cut, Drop])
