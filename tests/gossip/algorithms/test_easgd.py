@@ -39,6 +39,17 @@ def test_simulation_follows_the_formula(period, overlap):
     assert_close(last.x, plain_loop(period, as_in_paper=overlap))
 
 
+def test_invariant_stays_while_the_centre_catches_up():
+    algorithm, net = (
+        gossip.EASGD(partial(torch.optim.SGD, lr=LR), moving_rate=BETA),
+        gossip.Network(graphs.as_schedule(RING)),
+    )
+    first = algorithm.init(X0.repeat(N, 1), net)
+    first.x.add_(B)  # as local steps would
+    for _, state in gossip.lockstep(algorithm, lambda x, step: torch.zeros_like(x), net, first, ROUNDS):
+        assert_close(algorithm.invariant(state)[0].sum(0), (N + 1) * X0 + B.sum(0))
+
+
 def test_wrap_follows_the_formula():
     def train(transport):
         x = torch.nn.Parameter(X0.clone())
