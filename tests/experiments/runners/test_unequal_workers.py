@@ -415,7 +415,8 @@ def test_lists_of_faults_are_swept_and_printed_whole():
     lists = [[], [Kill(1, round=2, back=4), Kill(2, round=3)], [Kill(3, round=1)]]
     runs = experiments.sweep(over={"faults": lists}, n=4, **SMALL)
     text = "Kill(worker=1, round=2, back=4)+Kill(worker=2, round=3)"
-    assert not runs[0].config["faults"]
+    assert [run["workers"] for run in runs] == [4, 3, 3]
+    assert torch.equal(runs[0].models, experiments.run(n=4, **SMALL).models)
     assert text in str(runs[1].setup)
     assert sum(text in row["label"] for row in experiments.compare(runs, figure=False).rows) == 1
 
