@@ -259,6 +259,18 @@ def test_the_traffic_of_a_process_that_died_without_notice_survives_a_resume(tmp
     assert "lack 1 of the expected workers" in compare(tmp_path / "rest")
 
 
+@pytest.mark.parametrize("compile", ["false", "true"])
+def test_processes_resume_without_a_worker_that_was_killed(tmp_path, compile):
+    words = f"faults=kill faults.round=2 topology=complete checkpoint_every=4 compile={compile}"
+    whole = command(tmp_path / "whole", f"{words} rounds=6")
+    command(tmp_path / "first", f"{words} rounds=4")
+    rest = command(
+        tmp_path / "rest", f"{words} rounds=6 resume={tmp_path / 'first'} launch=workers launch.timeout={NEVER}"
+    )
+    for key in ("workers", "busiest", "eval/average/suboptimality"):
+        assert rest[-1][key] == pytest.approx(whole[-1][key])
+
+
 class Dying(Quadratic):
     def __init__(self):
         super().__init__(torch.ones(4, D, dtype=torch.float64))
