@@ -410,6 +410,29 @@ def test_a_budget_that_cannot_pay_for_a_pause_ends_the_run_there(tmp_path, pause
     assert last.round == 3
 
 
+TIMED = {"task": "quadratic", "n": 4, "cost": gossip.Cost(gossip.work.Constant(1.0)), "lr": 0.001, "progress": False}
+PAUSES = pytest.mark.parametrize("faults", ["pause", [Pause(1, 5.0)]], ids=["choice", "list"])
+
+
+@PAUSES
+def test_a_pause_that_the_budget_places_is_one_setting(faults):
+    over = {"algorithm": ["dpsgd", "allreduce"], "local_steps": [1, 2], "seed": [0, 1, 2]}
+    runs = experiments.sweep(over=over, faults=faults, budget="simulated:20", **TIMED)
+    assert len({str(each.config["faults"]) for each in runs}) > 1
+    text = compare(runs)
+    assert "different problems" not in text
+    assert "faults." not in text
+
+
+@PAUSES
+def test_a_pause_that_the_budget_places_stays_on_a_resume(tmp_path, caplog, faults):
+    options = TIMED | {"faults": faults, "algorithm": "allreduce", "checkpoint_every": 5}
+    first = experiments.run(budget="simulated:20", folder=tmp_path / "first", **options)
+    longer = experiments.run(budget="simulated:40", resume=first.folder, folder=tmp_path / "longer", **options)
+    assert (first["round"], longer["round"], longer["simulated"]) == (15, 35, 40)
+    assert "other settings" not in caplog.text
+
+
 @pytest.mark.parametrize(("words", "warns"), [("", True), ("cost=lan", False), ("clock=live", False)])
 def test_a_pause_without_simulated_time_warns(tmp_path, words, warns):
     command(tmp_path, f"faults=pause {words}")
