@@ -190,11 +190,14 @@ def test_a_best_state_does_not_move_the_metrics_of_its_row(alone, tmp_path):  # 
     assert "read at 90 % of the run" in str(experiments.compare(tmp_path, y="accuracy", figure=False))
 
 
-def test_loops_that_test_their_best_state_keep_their_verdict(alone, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("tests_start", [False, True])
+def test_loops_that_test_their_best_state_keep_their_verdict(alone, tmp_path, tests_start):  # noqa: F811
     for name, best_step, accuracy in (("early", 3, 0.5), ("late", 9, 0.9)):
         for seed in range(3):
             optimizer = make_optimizer(alone)
             with experiments.Recorder(optimizer, tmp_path / f"{name}{seed}", seed=seed, algorithm=name) as record:
+                if tests_start:
+                    record.log({"accuracy": 0.1})
                 for step in range(1, 11):
                     optimizer.step()
                     record.log(loss=1.0)
