@@ -63,10 +63,11 @@ def test_gossip_alone_gets_no_lag_warning(caplog):
     assert not said(caplog)
 
 
-def test_optimizer_without_a_rate_is_watched_too():
+@pytest.mark.parametrize("defaults", [{"lr": None}, {}], ids=["as Adafactor of Transformers", "no key"])
+def test_optimizer_without_a_rate_is_watched_too(defaults):
     class Unrated(torch.optim.Optimizer):
         def __init__(self, params):
-            super().__init__(params, {"lr": None})  # as Adafactor of Transformers
+            super().__init__(params, dict(defaults))
 
         def step(self, closure=None): ...
 
