@@ -17,6 +17,9 @@ class HookAverage:
 
     Args:
         keeps_writes: whether the worker goes on from weights that a hook has loaded and left in the model.
+
+    Attributes:
+        inner: that of the model's next optimizer. It is entered later and shares the buffers, so it must be left first.
     """
 
     def __init__(self, training: Training, keeps_writes: bool) -> None:
@@ -24,6 +27,7 @@ class HookAverage:
         self._keeps_writes = keeps_writes
         self._stack: contextlib.ExitStack | None = None
         self._holders = 0
+        self.inner: HookAverage | None = None
 
     @property
     def is_shown(self) -> bool:
@@ -114,6 +118,8 @@ class HookAverage:
     def leave_if_unused(self) -> None:
         # A hook that has loaded other weights will put the average back, which must not replace the worker's own.
         if not self._holders and not self._has_other_values():
+            if self.inner is not None:
+                self.inner.leave_if_unused()
             self.leave()
 
 

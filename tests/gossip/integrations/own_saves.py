@@ -167,6 +167,62 @@ def check_lightning(folder, algorithm, habit=CopiesAverage, **options):
         assert_close(flat(stored.net), find_mean_moving_average(script))
 
 
+def check_hook_of_two_optimizers(folder):
+    """Their averages share the buffers. A hook that needs the worker's own weights must leave the training as it was."""
+    import lightning
+
+    from gossip.integrations.lightning import GossipStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self, hook):
+            super().__init__()
+            torch.manual_seed(0)
+            self.net = nn.Sequential(nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4)), nn.Linear(4, 1)).to(DATA)
+            self.automatic_optimization = False
+            self.hook = hook
+
+        def configure_optimizers(self):
+            return [torch.optim.SGD(part.parameters(), 0.1) for part in self.net]
+
+        def training_step(self, x, _):
+            self.zero_grad()
+            self.manual_backward(self.net(x).square().mean())
+            for optimizer in self.optimizers():
+                optimizer.step()
+
+        def on_save_checkpoint(self, checkpoint):
+            self.hook(self, self.trainer.optimizers[0])
+
+    def measure(module, optimizer):
+        average = copy.deepcopy(module.net.state_dict())
+        assert optimizer.consensus_distance() > 0
+        assert_close(module.net.state_dict(), average)
+
+    def save(_, optimizer):
+        gossip.save(folder / "first.pt", optimizer)
+
+    def fit_with(hook):
+        module = Module(hook)
+        lightning.Trainer(
+            strategy=GossipStrategy(gossip.DPSGD(), graphs.path),
+            accelerator="cpu",
+            devices=ref.SIZE,
+            max_epochs=2,
+            callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(folder / hook.__name__)],
+            logger=False,
+            use_distributed_sampler=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        ).fit(module, ref.loader(DATA.view(-1, 2, 3)[ref.rank() :: ref.SIZE].flatten(0, 1)))
+        return module.net.state_dict()
+
+    def rest(*_): ...
+
+    plain = fit_with(rest)
+    for hook in (save, measure):
+        assert_close(fit_with(hook), plain)
+
+
 def check_second_fit(folder):
     import lightning
     from lightning.pytorch.loggers.logger import DummyLogger
@@ -294,6 +350,7 @@ LIGHTNING = {
     "own saves after validation": partial(check_lightning, algorithm=CHOCO, saves="after validation"),
     "a save of copied weights": partial(check_lightning, algorithm=CHOCO, swaps=True),
     "a save of swapped weights": partial(check_lightning, algorithm=CHOCO, habit=PointsAtAverage, swaps=True),
+    "a hook of two optimizers": check_hook_of_two_optimizers,
     "a second fit": check_second_fit,
 }
 TRAINER = {
