@@ -37,6 +37,7 @@ def train_in_turns(config, setup, turns):
         uplink = mock.Mock(
             raise_if_ended=await_turn, stop_requested=False, await_checkpoint=lambda: None, incidents=lambda n: ([], [])
         )
+        uplink.sent = [[0, 0] for _ in ranks]
         with contextlib.suppress(RunEnded):
             live_worker.train_worker(config, setup, rank, uplink, store)
 
