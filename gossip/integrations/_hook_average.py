@@ -19,7 +19,7 @@ class HookAverage:
         keeps_writes: whether the worker goes on from weights that a hook has loaded and left in the model.
 
     Attributes:
-        inner: that of the model's next optimizer. It is entered later and shares the buffers, so it must be left first.
+        group: those of all the model's optimizers, in the order of entering. They share the buffers, so they are left together.
     """
 
     def __init__(self, training: Training, keeps_writes: bool) -> None:
@@ -27,7 +27,7 @@ class HookAverage:
         self._keeps_writes = keeps_writes
         self._stack: contextlib.ExitStack | None = None
         self._holders = 0
-        self.inner: HookAverage | None = None
+        self.group: Sequence[HookAverage] = [self]
 
     @property
     def is_shown(self) -> bool:
@@ -115,12 +115,14 @@ class HookAverage:
         with self._hold(), self._training.swapped_in_averaged():
             yield
 
-    def leave_if_unused(self) -> None:
+    def _is_unused(self) -> bool:
         # A hook that has loaded other weights will put the average back, which must not replace the worker's own.
-        if not self._holders and not self._has_other_values():
-            if self.inner is not None:
-                self.inner.leave_if_unused()
-            self.leave()
+        return self.is_shown and not self._holders and not self._has_other_values()
+
+    def leave_if_unused(self) -> None:
+        if self._is_unused():
+            for average in filter(HookAverage._is_unused, reversed(self.group)):
+                average.leave()
 
 
 class SavingCalls:

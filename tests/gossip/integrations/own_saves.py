@@ -191,15 +191,19 @@ def check_hook_of_two_optimizers(folder):
                 optimizer.step()
 
         def on_save_checkpoint(self, checkpoint):
-            self.hook(self, self.trainer.optimizers[0])
+            self.hook(self, *self.trainer.optimizers)
 
-    def measure(module, optimizer):
+    def measure(module, optimizer, _):
         average = copy.deepcopy(module.net.state_dict())
         assert optimizer.consensus_distance() > 0
         assert_close(module.net.state_dict(), average)
 
-    def save(_, optimizer):
-        gossip.save(folder / "first.pt", optimizer)
+    def save(_, first, second):
+        gossip.save(folder / "first.pt", first)
+        gossip.save(folder / "second.pt", second)
+
+    def save_second(_, first, second):
+        gossip.save(folder / "alone.pt", second)
 
     def fit_with(hook):
         module = Module(hook)
@@ -219,8 +223,14 @@ def check_hook_of_two_optimizers(folder):
     def rest(*_): ...
 
     plain = fit_with(rest)
-    for hook in (save, measure):
+    for hook in (save, save_second, measure):
         assert_close(fit_with(hook), plain)
+    if ref.rank() == 0:
+        alone, second = (
+            [worker["buffers"] for worker in gossip.checkpoint.read(folder / name)["workers"]]
+            for name in ("alone.pt", "second.pt")
+        )
+        assert_close(alone, second)
 
 
 def check_second_fit(folder):
