@@ -425,6 +425,33 @@ def test_a_pause_that_the_budget_places_is_one_setting(faults):
 
 
 @PAUSES
+def test_a_pause_that_the_budget_places_is_that_of_a_live_run(faults):
+    options = TIMED | {"over": {"seed": [0, 1, 2]}, "faults": faults, "budget": "simulated:20"}
+    lockstep = experiments.sweep(algorithm="dpsgd", **options)
+    live = experiments.sweep(algorithm="adpsgd", clock="live", **options)
+    text = compare([*lockstep, *live])
+    assert "significantly better" in text
+    assert "faults." not in text
+
+
+@pytest.mark.parametrize("faults", ["faults=pause", "faults=list faults.events=[{_target_:gossip.faults.Pause}]"])
+def test_a_run_that_stored_no_round_for_its_pause_goes_on(here, tmp_path, capfd, monkeypatch, faults):  # noqa: F811
+    words = f"task=quadratic n=4 algorithm=allreduce cost=stragglers cost/work=constant {faults}".split()
+    words += ["cost.work.seconds=1", "optimizer.lr=0.001", "checkpoint_every=5"]
+    sweep = partial(here, "-m", *words, "budget=simulated:20", "hydra.sweep.dir=sweep")
+    with monkeypatch.context() as patch:  # as before 0.20.0
+        patch.setattr("experiments.config.budget._list_untimed_pauses", lambda config: [])
+        sweep("seed=0")
+    first = records.read(tmp_path / "sweep" / "0")
+    sweep("seed=0,1")
+    assert records.read(tmp_path / "sweep" / "0").config == first.config
+    assert records.read(tmp_path / "sweep" / "1").rows[-1]["round"] == first.rows[-1]["round"]
+    here(*words, "budget=simulated:60", "resume=sweep/0", "hydra.run.dir=longer")
+    rounds = records.read(tmp_path / "longer").config["rounds"]  # Its pause stays in the middle of the rounds.
+    assert f"than it had: faults.round=7 before and {rounds // 2} now\n" in "".join(capfd.readouterr())
+
+
+@PAUSES
 def test_a_pause_that_the_budget_places_stays_on_a_resume(tmp_path, caplog, faults):
     options = TIMED | {"faults": faults, "algorithm": "allreduce", "checkpoint_every": 5}
     first = experiments.run(budget="simulated:20", folder=tmp_path / "first", **options)
