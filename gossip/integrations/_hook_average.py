@@ -79,6 +79,13 @@ class HookAverage:
     @contextlib.contextmanager
     def set_aside(self) -> Iterator[None]:
         """Within this context, show the worker's own weights, even while a hook has swapped in a moving average."""
+        with contextlib.ExitStack() as stack:
+            for average in reversed(self.group):
+                stack.enter_context(average._set_aside())
+            yield
+
+    @contextlib.contextmanager
+    def _set_aside(self) -> Iterator[None]:
         if not self.is_shown or self._holders:
             yield
             return

@@ -205,6 +205,15 @@ def check_hook_of_two_optimizers(folder):
     def save_second(_, first, second):
         gossip.save(folder / "alone.pt", second)
 
+    def save_swapped(module, first, second):
+        average = copy.deepcopy(module.net.state_dict())
+        for p in module.net.parameters():
+            p.data.mul_(0.5)
+        swapped = copy.deepcopy(module.net.state_dict())
+        gossip.save(folder / "swapped.pt", second)
+        assert_close(module.net.state_dict(), swapped)
+        module.net.load_state_dict(average)
+
     def fit_with(hook):
         module = Module(hook)
         lightning.Trainer(
@@ -223,14 +232,14 @@ def check_hook_of_two_optimizers(folder):
     def rest(*_): ...
 
     plain = fit_with(rest)
-    for hook in (save, save_second, measure):
+    for hook in (save, save_second, save_swapped, measure):
         assert_close(fit_with(hook), plain)
     if ref.rank() == 0:
-        alone, second = (
-            [worker["buffers"] for worker in gossip.checkpoint.read(folder / name)["workers"]]
-            for name in ("alone.pt", "second.pt")
-        )
-        assert_close(alone, second)
+        files = [gossip.checkpoint.read(folder / f"{name}.pt") for name in ("second", "alone", "swapped")]
+        states = [(file["leaves"]["x"], [worker["buffers"] for worker in file["workers"]]) for file in files]
+        assert_close(states[1:], [states[0]] * 2)
+        own_means = [buffers[0] for buffers in states[0][1]]
+        assert not torch.equal(*own_means[:2])
 
 
 def check_second_fit(folder):
