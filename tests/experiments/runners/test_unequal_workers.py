@@ -434,6 +434,14 @@ def test_a_pause_that_the_budget_places_is_that_of_a_live_run(faults):
     assert "faults." not in text
 
 
+def test_a_listed_pause_with_a_null_round_is_that_of_a_live_run(tmp_path):
+    words = "faults=list faults.events=[{_target_:gossip.faults.Pause,round:null}] budget=simulated:20 cost=stragglers"
+    command(tmp_path / "lockstep", f"{words} cost/work=constant cost.work.seconds=1")
+    command(tmp_path / "live", f"{words} cost/work=constant cost.work.seconds=1 algorithm=adpsgd clock=live")
+    assert records.read(tmp_path / "lockstep").config["faults"] != records.read(tmp_path / "live").config["faults"]
+    assert "different problems" not in compare([tmp_path / "lockstep", tmp_path / "live"])
+
+
 @pytest.mark.parametrize("faults", ["faults=pause", "faults=list faults.events=[{_target_:gossip.faults.Pause}]"])
 def test_a_run_that_stored_no_round_for_its_pause_goes_on(here, tmp_path, capfd, monkeypatch, faults):  # noqa: F811
     words = f"task=quadratic n=4 algorithm=allreduce cost=stragglers cost/work=constant {faults}".split()
