@@ -94,8 +94,8 @@ def check_calls_in_hook(folder, algorithm):
             with each.average_model():
                 assert model.weight.item() == 11
             assert model.weight.item() == 10 + ref.rank()
-        with pytest.raises(RuntimeError, match="inside average_model"):
-            gossip.save(folder / "own.pt", optimizer.optimizer)
+        gossip.save(folder / "swapped.pt", optimizer.optimizer)
+        assert model.weight.item() == 10 + ref.rank()
         model.load_state_dict({"weight": torch.tensor([shown + ref.rank()])})  # Rank 0's values are the average's.
         with optimizer.average_model():
             assert model.weight.item() == shown + 1
@@ -110,8 +110,10 @@ def check_calls_in_hook(folder, algorithm):
         accelerator.save_state(folder)
         assert model.weight.item() == step * ref.rank()
         take_step(model, optimizer)
-    gossip.load(folder / "own.pt", optimizer.optimizer)
-    assert model.weight.item() == ref.rank()
+    for name in ("own.pt", "swapped.pt"):
+        gossip.load(folder / name, optimizer.optimizer)
+        assert model.weight.item() == ref.rank()
+        take_step(model, optimizer)
     optimizer.finish()
 
 
