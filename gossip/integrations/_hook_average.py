@@ -128,8 +128,9 @@ class HookAverage:
 
     def leave_if_unused(self) -> None:
         if self._is_unused():
-            for average in filter(HookAverage._is_unused, reversed(self.group)):
-                average.leave()
+            for average in reversed(self.group):
+                if average is self or average._is_unused():
+                    average.leave()
 
 
 class SavingCalls:
