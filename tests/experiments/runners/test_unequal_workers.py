@@ -414,6 +414,40 @@ TIMED = {"task": "quadratic", "n": 4, "cost": gossip.Cost(gossip.work.Constant(1
 PAUSES = pytest.mark.parametrize("faults", ["pause", [Pause(1, 5.0)]], ids=["choice", "list"])
 
 
+@pytest.mark.parametrize(
+    ("kill", "budget", "rounds", "missed"),
+    [
+        (Kill(2, round=8), 6, 3, "Kill(worker=2, round=8"),
+        (Kill(2, round=8), 12, 7, "Kill(worker=2, round=8"),
+        (Kill(2, round=8), 13, 8, "Kill(worker=2, round=8"),
+        (Kill(2, round=5, back=9), 12, 7, "the return of worker 2"),
+        (Kill(2, round=5, back=9), 15, 10, None),
+    ],
+)
+def test_a_fault_that_a_pause_puts_beyond_the_budget_warns(tmp_path, caplog, kill, budget, rounds, missed):
+    options = {"faults": [Pause(1, 5.0, round=3), kill], "budget": f"simulated:{budget}"}
+    task = Quadratic(torch.randn(4, 2))
+    *_, last = gossip.simulate(task, gossip.AllReduce(), graphs.ring(4), cost=TIMED["cost"], **options)
+    assert last.round == rounds
+    assert (f"the budget ends the run before {missed or ''}" in caplog.text) == bool(missed)
+
+    run = partial(experiments.run, algorithm="allreduce", checkpoint_every=1, **TIMED)
+    first = run(folder=tmp_path / "first", **options)
+    assert first["round"] == rounds
+    assert (f"the budget ends the run before {missed or ''}" in compare(first.folder)) == bool(missed)
+    options["budget"] = "simulated:20"
+    longer = run(folder=tmp_path / "longer", resume=first.folder, **options)
+    unbroken = run(folder=tmp_path / "unbroken", **options)
+    for key in ("round", "simulated", "bits", "workers", "eval/average/distance"):
+        assert longer[key] == unbroken[key]
+    assert "the budget ends" not in compare(longer.folder)
+
+
+def test_a_fault_beyond_a_budget_without_a_pause_is_refused():
+    with pytest.raises(ValueError, match="would never happen"):
+        experiments.run(faults=[Kill(2, round=8)], budget="simulated:6", algorithm="allreduce", **TIMED)
+
+
 @PAUSES
 def test_a_pause_that_the_budget_places_is_one_setting(faults):
     over = {"algorithm": ["dpsgd", "allreduce"], "local_steps": [1, 2], "seed": [0, 1, 2]}
