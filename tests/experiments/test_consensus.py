@@ -255,8 +255,9 @@ def test_command_agrees_with_a_plain_simulation_of_each_recipe(recipe, capsys):
         return
     rounds, sent = plain
     assert int(measured) == pytest.approx(rounds, rel=0.15, abs=2)
-    if kind == "measured":
-        assert int(predicted) == pytest.approx(rounds, rel=0.15, abs=2)
+    if kind == "measured":  # A random schedule is predicted with the draws of the next seed.
+        next_rounds, _ = simulate_plainly([*words, "seed=1"], eps, 400)
+        assert int(predicted) == pytest.approx(next_rounds, rel=0.15, abs=2)
     assert float(megabytes) / int(measured) == pytest.approx(sent / rounds, rel=0.1)
     assert "shorter model" not in printed.out
     assert "rises and falls" not in printed.out

@@ -5,6 +5,7 @@ import itertools
 import random
 import signal
 import time
+import warnings
 from typing import NamedTuple
 
 import numpy as np
@@ -190,6 +191,8 @@ def test_one_worker_has_the_batches_and_weights_of_the_script_before_the_diff(se
 
 def _trains_unbroken_and_preempted(rank, size, store, seed, folder):
     script = Script.draw(seed)
+    if script.scheduler == "at the top":  # torch warns of this order, with or without `wrap`
+        warnings.filterwarnings("ignore", ".*lr_scheduler.step")
     algorithm = gossip.DPSGD() if seed % 2 else gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.5)
     return [train_with_signals(script, algorithm, s, folder / str(len(s)), rank, size) for s in ([], script.signals)]
 
