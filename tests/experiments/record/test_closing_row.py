@@ -60,7 +60,7 @@ def job(transport, folder, method, epochs, name="loss", start=None, every=1, las
                 optimizer.step()
             if (epoch.number + 1) % every == 0:
                 record.log(evaluate, loss=loss)
-        record.log({last_name: 1.0} if last_name else evaluate)
+        record.log((lambda: {last_name: 1.0}) if last_name else evaluate)
     logging.getLogger("gossip").removeHandler(caught)
     return [text for text in caught.texts if "already has a value" in text], transport.rank or records.read(folder).rows
 
@@ -125,7 +125,16 @@ def test_an_extended_run_gets_the_earlier_values_back(jobs, method):
 def test_only_a_metric_that_was_logged_after_finish_gets_the_caveat(jobs):
     folder = jobs[0] / "test"
     assert "finish()" not in str(experiments.compare(folder, y=WORST, figure=False))
-    assert "also evaluate after the last step" in str(experiments.compare(folder, y="test_loss", figure=False))
+    text = str(experiments.compare(folder, y="eval/worst/test_loss", figure=False))
+    assert "also evaluate after the last step" in text
+
+
+@pytest.mark.parametrize(
+    ("folder", "options"),
+    [("test", {"y": "test_loss"}), ("local-whole", {"y": "loss"}), ("local-whole", {"y": WORST, "at": "round:3"})],
+)
+def test_neither_the_average_model_nor_an_earlier_row_gets_the_caveat(jobs, folder, options):
+    assert "finish()" not in str(experiments.compare(jobs[0] / folder, figure=False, **options))
 
 
 def test_an_extended_curve_has_no_point_that_was_measured_only_after_finish(jobs):
