@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from hydra.core.config_store import ConfigStore
 
+from experiments.config.cli.recipe_file import read_overrides
 from experiments.config.composition.custom_configs import NEWER_CHOICES
 from experiments.config.options import compose_cached, replace_config_dir
 from experiments.config.validation.schema import CONF
@@ -95,3 +96,10 @@ def test_label_with_the_name_of_a_new_study_stays_a_label():
     write("experiment/mine.yaml", "# @package _global_\nstudy: consensus\nrounds: 7")
     config = compose("--config-dir my_configs +experiment=mine")
     assert (config.study, config.rounds, config.n) == ("consensus", 7, 16)
+
+
+@pytest.mark.parametrize(("text", "n"), [("study: consensus", 16), ("defaults: [{/study: consensus}]", 25)])
+def test_recipe_file_loads_a_new_study_only_from_its_defaults(text, n):
+    write("mine.yaml", f"{text}\nrounds: 7")
+    config = compose_cached(tuple(read_overrides("my_configs/mine.yaml")))
+    assert (config.rounds, config.n) == (7, n)
