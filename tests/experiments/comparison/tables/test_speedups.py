@@ -83,3 +83,11 @@ def test_axis_of_bandwidths_has_megabits(tmp_path):
     assert [tick.get_text() for tick in result.figure.axes[0].get_xticklabels()] == [
         f"{k} Mbit/s" for k in (10, 20, 40)
     ]
+
+
+def test_axis_of_bandwidths_that_the_user_has_named_keeps_its_bytes(tmp_path):
+    write_scaling(tmp_path, cost=lambda n: {"links": {"nic": 1e6 * n}})
+    names = {"cost.links.nic": "bandwidth (bytes/s)"}
+    ax = compare(tmp_path, x="cost.links.nic", y="simulated", by="algorithm", names=names).figure.axes[0]
+    assert ax.get_xlabel() == "bandwidth (bytes/s)"
+    assert [float(tick.get_text()) for tick in ax.get_xticklabels()] == [1e6, 2e6, 4e6]
