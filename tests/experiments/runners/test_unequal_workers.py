@@ -417,7 +417,8 @@ PAUSES = pytest.mark.parametrize("faults", ["pause", [Pause(1, 5.0)]], ids=["cho
 @pytest.mark.parametrize(
     ("kill", "budget", "rounds", "missed"),
     [
-        (Kill(2, round=8), 6, 3, "Kill(worker=2, round=8"),
+        (Kill(2, round=8), 6, 3, "the end of worker 1's pause and Kill(worker=2, round=8"),
+        (Kill(2, round=1, back=3), 6, 3, "the end of worker 1's pause and the return of worker 2"),
         (Kill(2, round=8), 12, 7, "Kill(worker=2, round=8"),
         (Kill(2, round=8), 13, 8, "Kill(worker=2, round=8"),
         (Kill(2, round=5, back=9), 12, 7, "the return of worker 2"),
@@ -441,6 +442,19 @@ def test_a_fault_that_a_pause_puts_beyond_the_budget_warns(tmp_path, caplog, kil
     for key in ("round", "simulated", "bits", "workers", "eval/average/distance"):
         assert longer[key] == unbroken[key]
     assert "the budget ends" not in compare(longer.folder)
+
+
+def test_a_subclass_of_faults_keeps_its_overrides_under_a_budget():
+    class Lossy(gossip.Faults):
+        loss = 0.5
+
+    simulate = partial(
+        gossip.simulate, Quadratic(torch.randn(4, 2)), gossip.DPSGD(), graphs.ring(4), cost=TIMED["cost"]
+    )
+    for events in ([], [Pause(1, 2.0, round=3)]):
+        *_, last = simulate(faults=Lossy(events), budget="simulated:12")
+        *_, expected = simulate(faults=[*events, Drop(0.5)], rounds=last.round)
+        assert torch.equal(last.x, expected.x)
 
 
 def test_a_fault_beyond_a_budget_without_a_pause_is_refused():
