@@ -36,3 +36,13 @@ def test_only_a_large_share_of_skipped_exchanges_is_mentioned(skipped, is_mentio
         len(describe_live_runs({"a": [SimpleNamespace(columns=Columns.of([last]), config={"launch": {}})]}, []))
         == is_mentioned
     )
+
+
+@pytest.mark.integration
+def test_an_extended_run_does_not_repeat_an_outage_that_is_over(tmp_path):
+    options = ["algorithm=adpsgd", "clock=live", "launch=workers", "n=3", "clock.pace=0.01", "checkpoint_every=10"]
+    rows_of(tmp_path / "first", *options, "rounds=20")  # It stands for a run whose worker has returned in time.
+    outage = ["faults=rejoin", "faults.round=2", "faults.back=5"]
+    rows = rows_of(tmp_path / "longer", *options, *outage, "rounds=40", f"resume={tmp_path / 'first'}")
+    assert rows[-1]["round"] == 40
+    assert {row["workers"] for row in rows} == {3}
