@@ -62,8 +62,9 @@ class HookAverage:
         """Leave, and return each tensor that a hook has written, with the memory and the values that it had."""
         if self._stack is None:
             return []
-        written = [] if self._marks is None else self._training.copy_written(self._marks)
-        written = [(tensor, tensor.data, values) for tensor, values in written]
+        written = []
+        if self._marks is not None and not self._marks.were_only_rounded():  # as by an export in half precision
+            written = [(tensor, tensor.data, values) for tensor, values in self._training.copy_written(self._marks)]
         get_manager(self._training.optimizer).implicit_average = None
         stack, self._stack = self._stack, None
         stack.close()

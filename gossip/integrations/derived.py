@@ -83,6 +83,20 @@ class Marks:
     def changed(self) -> list[Tensor]:
         return [tensor for tensor, old in self._sketches if distance(sketch(tensor), old)]
 
+    def were_only_rounded(self) -> bool:
+        """Return whether each change is that of a cast to 16 bits and back."""
+        for tensor, old in self._sketches:
+            gap = distance(sketch(tensor), old)
+            rounding = 2**-7 * old.norm() + 2**-24 * tensor.numel() ** 0.5  # bfloat16's, and float16's near 0
+            if gap and not (gap <= rounding and _fits_16_bits(tensor)):
+                return False
+        return True
+
+
+def _fits_16_bits(tensor: Tensor) -> bool:
+    casts = (tensor.to(dtype).to(tensor.dtype) for dtype in (torch.half, torch.bfloat16))
+    return tensor.itemsize > 2 and any(torch.equal(cast, tensor) for cast in casts)
+
 
 def tensors_in(node: Any, path: str = "") -> dict[str, Tensor]:
     """Return the tensors that can be averaged in nested dicts, lists and tuples, by their paths.

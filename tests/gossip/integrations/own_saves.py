@@ -363,6 +363,52 @@ def check_later_trainers(folder):
     ref.assert_equal(gossip.connect().gather(flat(model)), [flat(model)] * ref.SIZE)
 
 
+def check_export_in_half_precision(folder):
+    """A cast to 16 bits and back must not make the worker go on from the average."""
+    import transformers
+
+    from gossip.integrations.transformers import GossipTrainer
+
+    def train_with(dtype):
+        class Exports(transformers.TrainerCallback):
+            def on_save(self, *_, model, **__):
+                model.to(dtype).to(DATA.dtype)
+
+        model = Net().bfloat16().to(DATA.dtype)  # so that the casts leave the frozen weights as they are
+        options = {"train_dataset": SAMPLES, "algorithm": gossip.DPSGD(), "graph": graphs.path}
+        args = make_arguments(folder / str(dtype))
+        GossipTrainer(model, args, optimizers=(sgd(model), None), callbacks=[Exports()], **options).train()
+        return nn.utils.parameters_to_vector(model.parameters())
+
+    plain = train_with(DATA.dtype)
+    for dtype in (torch.half, torch.bfloat16):
+        assert_close(train_with(dtype), plain)
+
+
+def check_averaged_tokens(folder):
+    """With labels of different lengths, only `average_tokens` makes an all-reduce equal to the default Trainer's DDP."""
+    import transformers
+
+    from gossip.integrations.transformers import GossipTrainer
+
+    labels = [torch.cat([torch.full((1 + k % 3,), -100), tokens[1 + k % 3 :]]) for k, tokens in enumerate(ref.TOKENS)]
+    samples = [{"input_ids": tokens, "labels": each} for tokens, each in zip(ref.TOKENS, labels)]
+
+    def train_with(kind, **options):
+        torch.manual_seed(0)
+        sizes = {"vocab_size": 16, "n_positions": 5, "n_embd": 8, "n_layer": 1, "n_head": 2}
+        config = transformers.GPT2Config(**sizes, resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0)
+        model = transformers.GPT2LMHeadModel(config)
+        args = make_arguments(folder, save_strategy="no", max_grad_norm=0, optim="sgd", num_train_epochs=1)
+        kind(model, args, train_dataset=samples, **options).train()
+        return nn.utils.parameters_to_vector(model.parameters())
+
+    ddp = train_with(transformers.Trainer)
+    for average_tokens in (False, True):
+        options = {"algorithm": gossip.AllReduce(), "graph": graphs.complete, "average_tokens": average_tokens}
+        assert torch.allclose(train_with(GossipTrainer, **options), ddp, rtol=0, atol=1e-6) == average_tokens
+
+
 LIGHTNING = {
     "own saves by epoch, with a moving average": partial(check_lightning, algorithm=gossip.DPSGD(), ema=True),
     "own saves by step": partial(check_lightning, algorithm=CHOCO, saves="by step"),
@@ -376,4 +422,6 @@ TRAINER = {
     "own saves": partial(check_trainer, algorithm=gossip.DPSGD(), habit=CopiesAverage),
     "own saves of swapped weights": partial(check_trainer, algorithm=CHOCO, habit=PointsAtAverage),
     "later trainers": check_later_trainers,
+    "an export in half precision": check_export_in_half_precision,
+    "averaged tokens": check_averaged_tokens,
 }
