@@ -448,6 +448,9 @@ def test_a_subclass_of_faults_keeps_its_overrides_under_a_budget():
     class Lossy(gossip.Faults):
         loss = 0.5
 
+        def __init__(self, pauses):
+            super().__init__(pauses)
+
     simulate = partial(
         gossip.simulate, Quadratic(torch.randn(4, 2)), gossip.DPSGD(), graphs.ring(4), cost=TIMED["cost"]
     )
