@@ -131,9 +131,15 @@ def test_only_a_metric_that_was_logged_after_finish_gets_the_caveat(jobs):
 
 @pytest.mark.parametrize(
     ("folder", "options"),
-    [("test", {"y": "test_loss"}), ("local-whole", {"y": "loss"}), ("local-whole", {"y": WORST, "at": "round:3"})],
+    [
+        ("test", {"y": "test_loss"}),
+        ("local-whole", {"y": "loss"}),
+        ("local-whole", {"y": "train/loss"}),
+        ("local-whole", {"y": BEFORE_FINAL_ROUNDS + WORST}),
+        ("local-whole", {"y": WORST, "at": "round:3"}),
+    ],
 )
-def test_neither_the_average_model_nor_an_earlier_row_gets_the_caveat(jobs, folder, options):
+def test_a_value_that_finish_cannot_change_gets_no_caveat(jobs, folder, options):
     assert "finish()" not in str(experiments.compare(jobs[0] / folder, figure=False, **options))
 
 
