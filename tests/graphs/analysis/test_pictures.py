@@ -330,7 +330,7 @@ def test_names_with_dollar_signs_stay_text():
     assert [text.get_parse_math() for text in ax.texts] == [False] * 3
 
 
-def test_a_name_that_is_one_valid_formula_is_drawn_as_that():
+def test_a_valid_formula_in_a_name_is_drawn_as_that():
     ax = Figure().subplots()
-    draw(from_networkx(nx.cycle_graph(["$x_1$", "$_$", "c"])), ax=ax)
-    assert [text.get_text() for text in ax.texts if text.get_parse_math()] == ["$x_1$"]
+    draw(from_networkx(nx.cycle_graph(["$x_1$", "$_$", "n $x$"])), ax=ax)
+    assert {text.get_text() for text in ax.texts if text.get_parse_math()} == {"$x_1$", "n $x$"}
