@@ -56,6 +56,9 @@ def test_the_training_has_the_bits_that_it_has_with_evaluations_in_torch(model, 
     expected_models, expected_scores = run(model, "plain", method, "batch=64")
     assert not convolutions
     assert torch.equal(models, expected_models)
+    # The spread of nearly equal losses has their rounding error, which is not small beside the spread itself.
+    rounding = torch.finfo(torch.float32).eps * expected_scores["eval/mean/loss"]
+    assert scores.pop("eval/std/loss") == pytest.approx(expected_scores.pop("eval/std/loss"), abs=rounding)
     assert scores == pytest.approx(expected_scores, rel=1e-6)
 
 
