@@ -68,6 +68,8 @@ class StoredRun:
 class Server(http.server.ThreadingHTTPServer):
     """Serves while it is entered. Requests whose path matches `failing` get the status `failure`."""
 
+    request_queue_size = 128  # Beyond the default of 5, a connection waits for a second.
+
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
@@ -79,6 +81,7 @@ class Server(http.server.ThreadingHTTPServer):
         self.jobs: list[dict] = []  # the parameters of the jobs, which get the ids job0, job1, …
         self.stop: set[str] = set()  # the jobs to stop once they have logged a trained model, as Hyperband does
         self.started = 0
+        self.lock = threading.Lock()  # each request has its own thread
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
@@ -160,11 +163,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if self.path.startswith("/exported/"):
             return self._send_file(self.server.runs[self.path.rpartition("/")[2]].export())
         reply = {}
-        if self.path == "/graphql":
-            sent = json.loads(body)
-            reply = {"data": self.server.answer(sent["query"], sent.get("variables") or {})}
-        elif self.path.endswith("/file_stream"):
-            reply = self.server.stream(self.server.runs[self.path.split("/")[-2]], json.loads(body))
+        with self.server.lock:
+            if self.path == "/graphql":
+                sent = json.loads(body)
+                reply = {"data": self.server.answer(sent["query"], sent.get("variables") or {})}
+            elif self.path.endswith("/file_stream"):
+                reply = self.server.stream(self.server.runs[self.path.split("/")[-2]], json.loads(body))
         text = json.dumps(reply).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
