@@ -1,10 +1,12 @@
 """The record, the summary and the comparison of a live run account for its final rounds and its skipped exchanges."""
 
+import shutil
 from types import SimpleNamespace
 
 import pytest
 
 from experiments.comparison.caveats.notes import describe_live_runs
+from experiments.record import records
 from experiments.record.columns import Columns
 from experiments.record.reporting.summary import format_summary
 from tests.support.short_runs import rows_of
@@ -46,3 +48,14 @@ def test_an_extended_run_does_not_repeat_an_outage_that_is_over(tmp_path):
     rows = rows_of(tmp_path / "longer", *options, *outage, "rounds=40", f"resume={tmp_path / 'first'}")
     assert rows[-1]["round"] == 40
     assert {row["workers"] for row in rows} == {3}
+
+
+@pytest.mark.integration
+def test_a_worker_that_was_due_but_not_back_does_not_go_on_from_its_old_model(tmp_path):
+    options = ["algorithm=adpsgd", "clock=live", "launch=workers", "n=3", "clock.pace=0.01", "checkpoint_every=10"]
+    rows_of(tmp_path / "early", *options, "rounds=10")
+    rows_of(tmp_path / "first", *options, "rounds=40", f"resume={tmp_path / 'early'}")
+    shutil.copy(tmp_path / "early" / "live-1.pt", tmp_path / "first")  # its last checkpoint before the outage
+    outage = ["faults=rejoin", "faults.round=18", "faults.back=22"]
+    rows_of(tmp_path / "longer", *options, *outage, "rounds=80", f"resume={tmp_path / 'first'}")
+    assert [1] in [event["lost"] for event in records.read(tmp_path / "longer").status.get("events", [])]
