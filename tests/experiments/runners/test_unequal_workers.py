@@ -460,6 +460,20 @@ def test_a_subclass_of_faults_keeps_its_overrides_under_a_budget():
         assert torch.equal(last.x, expected.x)
 
 
+def test_a_subclass_of_faults_with_slots_runs_until_its_budget_ends():
+    @dataclasses.dataclass(frozen=True, slots=True)
+    class Slotted(gossip.Faults):
+        pass
+
+    simulate = partial(
+        gossip.simulate, Quadratic(torch.randn(4, 2)), gossip.DPSGD(), graphs.ring(4), cost=TIMED["cost"]
+    )
+    pause = Pause(1, 8.0, round=1)
+    *_, last = simulate(faults=Slotted((pause, Kill(2, round=8))), budget="simulated:12")
+    *_, expected = simulate(faults=[pause], budget="simulated:12")
+    assert torch.equal(last.x, expected.x)
+
+
 def test_a_fault_beyond_a_budget_without_a_pause_is_refused():
     with pytest.raises(ValueError, match="would never happen"):
         experiments.run(faults=[Kill(2, round=8)], budget="simulated:6", algorithm="allreduce", **TIMED)

@@ -332,5 +332,5 @@ def test_names_with_dollar_signs_stay_text():
 
 def test_a_valid_formula_in_a_name_is_drawn_as_that():
     ax = Figure().subplots()
-    draw(from_networkx(nx.cycle_graph(["$x_1$", "$_$", "n $x$"])), ax=ax)
-    assert {text.get_text() for text in ax.texts if text.get_parse_math()} == {"$x_1$", "n $x$"}
+    draw(from_networkx(nx.cycle_graph(["$x_1$", "$_$", "n $x$", r"$\times$2"])), ax=ax)
+    assert {text.get_text() for text in ax.texts if text.get_parse_math()} == {"$x_1$", "n $x$", r"$\times$2"}
