@@ -28,7 +28,7 @@ from experiments.runners.processes.outcome import WorkerError, under_torchrun
 from experiments.runners.processes.supervisor import SupervisedWorker
 from experiments.runners.trainer import Setup, agree_on_run, build
 from gossip.membership.store import serve
-from gossip.network.transports.addresses import address
+from gossip.network.transports.addresses import address, forget_interface, use_interface_to
 from gossip.network.transports.connecting import report_ready
 from gossip.network.transports.reconnecting_store import ReconnectingStore
 
@@ -204,8 +204,19 @@ def _run_child_worker(
         if store_port is None:
             live_worker.train_worker(config, setup, rank, uplink, str(Path(supervised.folder, "live")), supervised)
         else:
-            store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
-            live_worker.train_worker(config, setup, rank, uplink, store)
+            _train_between_hosts(config, setup, rank, uplink, coordinator.host, store_port)
+
+
+def _train_between_hosts(config: RunConfig, setup: Setup, rank: int, uplink: Uplink, host: str, port: int) -> None:
+    """Train one worker that finds its neighbours through the store at `host` and `port`."""
+    # `disconnect` has undone the choice of `connect`, and the supervisor's store has chosen loopback for worker 0.
+    forget_interface()
+    use_interface_to(host)
+    try:
+        store = ReconnectingStore(host, port, config["launch"]["timeout"])
+        live_worker.train_worker(config, setup, rank, uplink, store)
+    finally:
+        forget_interface()
 
 
 def _run_torchrun_worker(
@@ -219,8 +230,7 @@ def _run_torchrun_worker(
     ):
         outbox.send_with(uplink._send_warning)
         try:
-            store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
-            live_worker.train_worker(config, setup, rank, uplink, store)
+            _train_between_hosts(config, setup, rank, uplink, coordinator.host, store_port)
         except RunEnded:
             return
         except preemption.Preempted:

@@ -175,6 +175,8 @@ def test_a_slow_host_delays_nobody_and_torchrun_saves_and_resumes(hosts, tmp_pat
     record, steps = records.read(folder), saved_steps(folder, 3)
     assert (record.status["status"], record.rows[-1]["round"], record.rows[-1]["workers"]) == ("done", rounds, 3)
     assert 3 * steps[2] < min(steps[:2])
+    assert record.rows[-1]["exchanges"] > record.rows[-5]["exchanges"] > record.rows[1]["exchanges"] > 0
+    assert "lost rank" not in (tmp_path / "0.out").read_text()
     assert record.rows[-1]["eval/average/suboptimality"] < 0.05 * record.rows[0]["eval/average/suboptimality"]
 
 
@@ -194,6 +196,7 @@ def test_network_partition_ends_only_ranks_cut_off_from_rank_0(hosts, tmp_path, 
     record = records.read(folder)
     assert record.status["status"] == "done"
     assert [row["round"] for row in record.rows] == list(range(0, 501, 10))
+    assert record.rows[5]["exchanges"] > 0
     assert (record.rows[0]["workers"], record.rows[-1]["workers"]) == (3, 3 - len(cut_off))
     for rank in cut_off:
         assert f"worker {rank} lost after round" in record.status["reason"]
