@@ -21,7 +21,7 @@ def server(monkeypatch, tmp_path):
         for name, value in variables.items():
             monkeypatch.setenv(f"WANDB_{name}", value)
         # W&B's core, a Go program, starts a run's upload in a second thread. If that gets no processor until a short run has
-        # been read, the core may drop the rows and the summary without an error. With one thread, it cannot fall behind.
+        # been read, the core may drop the rows and the summary without an error. With one thread, trials lost no upload.
         monkeypatch.setenv("GOMAXPROCS", "1")
         monkeypatch.setattr(
             tracking.open_tracker, "__defaults__", (120.0, False)
