@@ -1,13 +1,18 @@
 """Connects a test to the stand-in for W&B's server, and reads the files of offline runs."""
 
+import asyncio
+import inspect
 import json
 import os
 import struct
+import sys
+import time
 
 import pytest
 import wandb
 
 from experiments.record import tracking
+from tests.support import PATIENCE
 from tests.support.wandb_server import ENTITY, Server
 
 
@@ -23,6 +28,7 @@ def server(monkeypatch, tmp_path):
         # W&B's core, a Go program, starts a run's upload in a second thread. If that gets no processor until a short run has
         # been read, the core may drop the rows and the summary without an error. With one thread, trials lost no upload.
         monkeypatch.setenv("GOMAXPROCS", "1")
+        let_the_core_hang_up_first(monkeypatch)
         monkeypatch.setattr(
             tracking.open_tracker, "__defaults__", (120.0, False)
         )  # seconds to start, on a busy machine
@@ -30,6 +36,27 @@ def server(monkeypatch, tmp_path):
         yield served
         wandb.teardown()
         os.environ.pop(tracking.OFFLINE, None)
+
+
+def let_the_core_hang_up_first(monkeypatch):
+    """Keep `wandb.teardown` from closing its socket before the core has read the request to stop.
+
+    The core also answers the clean-up of a history scan, for which nobody waits. If that answer meets a closed socket, the core
+    stops reading, and `wandb.teardown` waits for its end without a limit.
+    """
+    client = getattr(sys.modules.get("wandb.sdk.lib.service.service_client"), "ServiceClient", None)
+    close = getattr(client, "close", None)
+    if not inspect.iscoroutinefunction(close):  # an older W&B
+        return
+
+    async def close_last(self):
+        deadline = time.monotonic() + PATIENCE
+        while not (self._reader.at_eof() or self._reader.exception()):
+            assert time.monotonic() < deadline, "W&B's core has not hung up"
+            await asyncio.sleep(0.01)
+        await close(self)
+
+    monkeypatch.setattr(client, "close", close_last)
 
 
 def parsed(data: bytes) -> tuple[dict, list[dict], list, bool]:
