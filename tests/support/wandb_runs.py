@@ -6,13 +6,12 @@ import json
 import os
 import struct
 import sys
-import time
 
 import pytest
 import wandb
 
 from experiments.record import tracking
-from tests.support import PATIENCE
+from tests.support import until
 from tests.support.wandb_server import ENTITY, Server
 
 
@@ -39,22 +38,21 @@ def server(monkeypatch, tmp_path):
 
 
 def let_the_core_hang_up_first(monkeypatch):
-    """Keep `wandb.teardown` from closing its socket before the core has read the request to stop.
+    """Make `wandb.teardown` keep its socket open until W&B's core has closed the other end.
 
-    The core also answers the clean-up of a history scan, for which nobody waits. If that answer meets a closed socket, the core
-    stops reading, and `wandb.teardown` waits for its end without a limit.
+    The core replies to the clean-up request of a history scan, but the client does not wait for that reply. If the socket is
+    closed by then, the core misses the request to stop, and `wandb.teardown` waits forever for it to exit.
     """
     client = getattr(sys.modules.get("wandb.sdk.lib.service.service_client"), "ServiceClient", None)
     close = getattr(client, "close", None)
-    if not inspect.iscoroutinefunction(close):  # an older W&B
+    if not inspect.iscoroutinefunction(close):  # another version of W&B
         return
 
     async def close_last(self):
-        deadline = time.monotonic() + PATIENCE
-        while not (self._reader.at_eof() or self._reader.exception()):
-            assert time.monotonic() < deadline, "W&B's core has not hung up"
-            await asyncio.sleep(0.01)
-        await close(self)
+        try:
+            await asyncio.to_thread(until, lambda: self._reader.at_eof() or self._reader.exception())
+        finally:
+            await close(self)
 
     monkeypatch.setattr(client, "close", close_last)
 
