@@ -1,1 +1,0 @@
-"""What exists only for the programs and pickles of earlier releases."""
