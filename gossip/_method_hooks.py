@@ -2,7 +2,7 @@
 
 import dataclasses
 import weakref
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,7 +11,6 @@ from torch.utils.weak import WeakIdKeyDictionary
 from gossip.network.network import Network
 from graphs import Incompatible
 
-A = TypeVar("A")
 _usages = WeakIdKeyDictionary()
 MISSED = 2**31  # what a local step that a worker has missed adds to the magnitude of `state.steps`
 
@@ -114,7 +113,7 @@ def count_samples(task: Any) -> list[int] | None:
     return None if sizes is None else [int(size) for size in sizes]
 
 
-def replace_options(algorithm: A, **changes: Any) -> A:
+def replace_options[A](algorithm: A, **changes: Any) -> A:
     """Return `dataclasses.replace(algorithm, **changes)`. A `Method` stays bound to its model, and in its run."""
     original: Any = algorithm
     replaced = dataclasses.replace(original, **changes)

@@ -2,7 +2,7 @@
 
 import copy
 import dataclasses
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -10,8 +10,6 @@ from gossip.algorithm import Algorithm
 from gossip.oracle.objective import Smoothing, checked_smoothing
 from gossip.privacy import clipped_batch
 from graphs.numbers import whole
-
-A = TypeVar("A", bound=Algorithm)
 
 
 def with_accumulation(task: Any, accumulate: int) -> Any:
@@ -37,7 +35,7 @@ def batches_per_step(task: Any) -> int:
     return getattr(task, "batches_per_step", 1)
 
 
-def scale_private_batch(algorithm: A, task: Any) -> A:
+def scale_private_batch[A: Algorithm](algorithm: A, task: Any) -> A:
     """Return a private algorithm with its `batch` scaled to the whole step, if it was given as the size of one micro-batch."""
     batch = clipped_batch(algorithm)
     micro_batches = batches_per_step(task)

@@ -87,7 +87,7 @@ def floats(name: str, value: Any) -> np.ndarray:
         plain = [list(row) if isinstance(row, Sequence) and not isinstance(row, str) else row for row in plain]
     try:
         return np.array(plain, dtype=np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(
             f"{name} must be a number or a table of numbers with rows of equal length, got {reprlib.repr(plain)}"
         ) from None

@@ -91,7 +91,7 @@ def advise_on_form(value: Any) -> str:
     try:
         rows = dict(value) if is_dict else dict(enumerate(value.tolist() if hasattr(value, "tolist") else value))
         links = {(i, j) for i, row in rows.items() if isinstance(row, Collection) for j in row}
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return ""
     if not links or not all(j in rows and not isinstance(j, float) for _, j in links):
         return ""

@@ -77,7 +77,7 @@ def _read_limit(file: Path) -> float:
     """Read a limit in bytes from a control group's file. Return infinity if the file is missing or sets no limit."""
     try:
         limit = int(file.read_text())
-    except (OSError, ValueError):  # no such group, or "max"
+    except OSError, ValueError:  # no such group, or "max"
         return math.inf
     return limit if limit < _NO_LIMIT else math.inf
 

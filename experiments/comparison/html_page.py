@@ -270,7 +270,7 @@ def _render_graphs(runs: Sequence[Run]) -> str:
         try:
             W = graph.read_weights(mixing)
             numbers = graph.spectral_summary(W, mixing.get("contraction"))
-        except (ValueError, TypeError, LookupError, ArithmeticError):  # a record may hold anything
+        except ValueError, TypeError, LookupError, ArithmeticError:  # a record may hold anything
             continue
         rows = "".join(f"<tr><td>{escape(key)}</td><td>{value}</td></tr>" for key, value in numbers.items())
         image = base64.b64encode(graph.draw_graph(W)).decode()
@@ -299,7 +299,7 @@ def _render_partitions(runs: Sequence[Run]) -> str:
             from experiments.data.partition import plot
 
             image = base64.b64encode(plot.image(plot.from_record(split), "png")).decode()
-        except (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError):  # a record may hold anything
+        except ValueError, TypeError, LookupError, ArithmeticError, RuntimeError:  # a record may hold anything
             continue
         image = f'<img alt="{escape(name)}" src="data:image/png;base64,{image}">'
         parts.append(f'<figure class="split"><figcaption>{escape(name)}</figcaption>{image}</figure>')

@@ -14,7 +14,7 @@ def is_autoreloaded(name: str, file: Path) -> bool:
         reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
         modified = file.stat().st_mtime
         return reloader.modules_mtimes[name] == modified and modified not in reloader.failed.values()
-    except (KeyError, AttributeError, OSError):  # it is not in use, or does not watch this module
+    except KeyError, AttributeError, OSError:  # it is not in use, or does not watch this module
         return False
 
 

@@ -230,7 +230,7 @@ def _choose_standardise(images: Tensor, standardise: Any, scale: float, model: A
     )
     try:
         means, deviations = (torch.as_tensor(part, dtype=torch.float64).expand(channels) for part in standardise)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise ValueError(problem) from None
     if not ((means + deviations).isfinite() & (deviations > 0)).all():
         raise ValueError(problem)

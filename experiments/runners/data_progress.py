@@ -46,7 +46,7 @@ def read_progress(config: RunConfig, task: Task) -> Progress | None:
         saved_n = int(state_dict["n"])
         saved_work = dict(state_dict.get("worked") or {})
         end, begin = _count_steps(state_dict, saved_config, config, batches_per_step(task))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
     if saved_n != task.n and not config["resume_average"]:
         return None

@@ -102,5 +102,5 @@ def resolve_steps(*, _root_: Any) -> int:
     """Resolve the interpolation `${gossip.steps:}` to the run's number of local steps."""
     try:
         return count_steps(_root_)
-    except (InstantiationException, ValueError):  # the cost is invalid, which building the run reports more clearly
+    except InstantiationException, ValueError:  # the cost is invalid, which building the run reports more clearly
         return _root_["rounds"]

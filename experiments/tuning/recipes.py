@@ -104,7 +104,7 @@ class Recipes:
         """Return the options that define the method of a recipe, or None if `tune` has not written the file."""
         try:
             options = yaml.safe_load(path.read_bytes())
-        except (OSError, yaml.YAMLError):
+        except OSError, yaml.YAMLError:
             return None
         if not isinstance(options, list) or not all(isinstance(option, str) for option in options):
             return None
@@ -130,7 +130,7 @@ def _has_other_options(runs: Path, recipe: Path) -> bool:
         if not runs.is_dir() or not (trained := read_sweep_definition(runs).get("overrides")):
             return False
         options = _translate([f"recipe={recipe}"], CONF, find_rules(runs), check_keys=False).overrides
-    except (OSError, ValueError):  # train reports a damaged file
+    except OSError, ValueError:  # train reports a damaged file
         return False
     needed = {strip_plus(option) for option in options if not read_key(option).startswith("hydra")}
     return not needed <= set(map(strip_plus, trained))

@@ -4,7 +4,7 @@ import gc
 import traceback
 import weakref
 from collections.abc import Callable
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -31,15 +31,12 @@ CHANGES_VARIABLE = (
 )
 KEEPS_TENSOR = "a round keeps a tensor outside the state{}. Make it a part of the algorithm's state"
 
-RunT = TypeVar("RunT", bound=LockstepRun | AsynchronousRun)
-TrialsT = TypeVar("TrialsT", bound=BaseTrials)
-
 
 class NotRepeatable(ValueError):
     """Raised if a round is no function of the state, so that compiled rounds would differ from ordinary ones."""
 
 
-class Checks(Generic[RunT, TrialsT]):
+class Checks[RunT: LockstepRun | AsynchronousRun, TrialsT: BaseTrials]:
     """The base of both drivers. It gives their loop its paths, and checks them. All trials are undone.
 
     Attributes:

@@ -3,9 +3,8 @@
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -27,7 +26,7 @@ def is_recording() -> bool:
     return TAPE.get() is not None
 
 
-def primitive(function: Callable[P, T]) -> Callable[P, T]:
+def primitive[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Let a recording treat a call as one operator of the function's name, or call a substitute.
 
     The function may write only to the tensors that it returns.

@@ -152,7 +152,7 @@ def _rotate_files(path: Path, previous_paths: list[Path]) -> None:
     paths[1].unlink(missing_ok=True)  # after a crash it may be a link to the newest file
     try:
         os.link(path, paths[1])
-    except (FileExistsError, FileNotFoundError):  # another run has just made the link, or replaced the file
+    except FileExistsError, FileNotFoundError:  # another run has just made the link, or replaced the file
         pass
     except OSError:  # the file system has no hard links
         with path.open("rb") as newest, replace_atomically(paths[1]) as copy:
@@ -165,7 +165,7 @@ def _explain_errors(path: Path) -> Iterator[None]:
     """Turn a failure to write into an OSError that names the checkpoint."""
     try:
         yield
-    except (PeerError, OutOfStep):
+    except PeerError, OutOfStep:
         raise
     except (OSError, RuntimeError) as error:  # torch raises RuntimeError after a failed write
         cause = error.__context__ if isinstance(error.__context__, OSError) else error

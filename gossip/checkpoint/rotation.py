@@ -160,7 +160,7 @@ def _read_note(file: IO[bytes]) -> Note | None:
             list(fields["adopted"]),
             fields.get("inode", 0),
         )
-    except (zipfile.BadZipFile, NotImplementedError, ValueError, LookupError, TypeError):
+    except zipfile.BadZipFile, NotImplementedError, ValueError, LookupError, TypeError:
         return None
 
 

@@ -131,7 +131,7 @@ def shards_in_use(path: Path) -> list[str] | None:
         try:
             if file.is_file() and file.stat().st_size < _LARGEST_INDEX:
                 names += [entry["file"] for entry in read_file(file, lazy=True).get("parts", ())]
-        except (CheckpointError, FileNotFoundError):  # the error may be temporary, and the file may list any part
+        except CheckpointError, FileNotFoundError:  # the error may be temporary, and the file may list any part
             return None
     return names
 

@@ -1,7 +1,7 @@
 """Moves nested state between ranks in chunks, without a serialised copy at either end."""
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -22,7 +22,6 @@ from gossip.network.serialization import decode, encode
 from gossip.network.transports.transport import OutOfStep, PeerError, Transport
 from graphs import Incompatible
 
-T = TypeVar("T")
 _MARK = "gossip: lazy tensor"
 _ERRORS = (GivenUp, FileNotFoundError, OSError, TypeError, Incompatible, CheckpointError, ValueError, RuntimeError)
 
@@ -171,13 +170,13 @@ def stream_to_rank_0(
     raise_together(transport, error, what)
 
 
-def catch_error(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
+def catch_error[T](act: Callable[[], T]) -> tuple[T | None, Exception | None]:
     """Call `act`, and return (result, None) or (None, error). A connection error is raised, as it cannot be shared."""
     try:
         return act(), None
     except GivenUp as error:
         return None, error
-    except (PeerError, OutOfStep):
+    except PeerError, OutOfStep:
         raise
     except Exception as error:
         return None, error

@@ -52,7 +52,7 @@ def shield_loaders(undo: contextlib.ExitStack) -> None:
     try:
         module = importlib.import_module(_TORCH_MODULE)
         original = getattr(module, _TORCH_FUNCTION)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return
     if getattr(original, "func", None) is _start_loader or not hasattr(os, "fork"):
         return

@@ -88,7 +88,7 @@ class Vectorised:
             batch = mapped(lambda t: t.contiguous() if t.ndim > 4 else t, batch)
         try:
             result = self._differentiate(loss, x, batch, keys, buffers, g, draws)
-        except (RuntimeError, ValueError):
+        except RuntimeError, ValueError:
             if rng_state is not None:
                 rng.set_torch_state(rng_state, x.device)
             raise

@@ -76,7 +76,7 @@ class ActiveRowsGradient:
             watched = workers[rows].as_subclass(_WatchedWorkers)
             try:
                 result = checked_gradient(gradient, x, watched, step)
-            except (RuntimeError, ValueError, IndexError, AssertionError):
+            except RuntimeError, ValueError, IndexError, AssertionError:
                 result = None  # an error with another cause is raised again by the call with all rows
             self._needs_all_rows = result is None or not watched.was_read
             if not self._needs_all_rows:

@@ -219,7 +219,7 @@ class LiveManager(Manager):
 
     # -- loops of steps ----------------------------------------------------------------------------------------------
 
-    def count_until(self, steps: int, read_progress: Callable[[], int]) -> Generator[int, None, None]:
+    def count_until(self, steps: int, read_progress: Callable[[], int]) -> Generator[int]:
         if (done := read_progress()) >= steps:
             self._warn_of_overshoot(steps, done)
             return

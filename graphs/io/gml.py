@@ -17,7 +17,7 @@ def parse(text: str) -> Any:
     text = _TOKEN.sub(lambda match: _rewrite_token(match[0]), text)
     try:
         return nx.parse_gml(text)
-    except (nx.NetworkXError, TypeError):
+    except nx.NetworkXError, TypeError:
         return nx.parse_gml(text, label="id")
 
 

@@ -36,7 +36,7 @@ def in_file(name, change):
             told = json.loads(status.read_bytes())
             told["digest"] = records.digest_of((run / records.METRICS).read_bytes(), told)
             status.write_text(json.dumps(told))
-        except (ValueError, AttributeError, TypeError, RecursionError):
+        except ValueError, AttributeError, TypeError, RecursionError:
             pass
 
     return altered

@@ -96,7 +96,7 @@ def nasty(rng: random.Random, value: Any) -> Any:
         ]
         try:
             return rng.choice(changes)(value.clone())
-        except (RuntimeError, IndexError):
+        except RuntimeError, IndexError:
             return None
     numbers = [-1, 0, 1, 2**62, 2**70, 0.5, float("nan"), float("inf"), True, None]
     return rng.choice(

@@ -64,7 +64,7 @@ def instances(tmp_path_factory):
     for expression in (each for expressions in pickles.CASES.values() for each in expressions):
         try:
             made.append(pickles.make(expression))
-        except (TypeError, ValueError):  # it needs arguments, which another expression gives
+        except TypeError, ValueError:  # it needs arguments, which another expression gives
             continue
     net = gossip.Network(graphs.as_schedule(graphs.ring(4)))
     watch = gossip.Watch(gossip.Timeline(gossip.Cost(), 4), net)

@@ -2,12 +2,9 @@
 
 import math
 from collections.abc import Mapping
-from typing import TypeVar
-
-Name = TypeVar("Name")
 
 
-def undominated(points: Mapping[Name, tuple[float, float]], grows: bool = True) -> list[Name]:
+def undominated[Name](points: Mapping[Name, tuple[float, float]], grows: bool = True) -> list[Name]:
     """Return the Pareto-optimal names in {name: (cost, quality)}.
 
     A point is Pareto-optimal if no other is at least as good in both cost and quality, and better in one.

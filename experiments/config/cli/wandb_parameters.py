@@ -41,5 +41,5 @@ def expand_nested(argument: str) -> list[str]:
     try:
         value = ast.literal_eval(text)
         return format_parameter(key, value) if isinstance(value, dict) else [argument]
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):  # Hydra reports it
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:  # Hydra reports it
         return [argument]

@@ -34,7 +34,7 @@ def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
             if override.startswith(("hydra.searchpath=", CONFIG_NAME))
         ]
         folders = [conf, *_list_folders(sources)]
-    except (ValueError, HydraException):  # Hydra reports it
+    except ValueError, HydraException:  # Hydra reports it
         return list(words)
     choices = {}
     for override in words:

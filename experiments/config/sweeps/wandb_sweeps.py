@@ -70,7 +70,7 @@ def _add_prefix(prefix: str, key: str) -> str:
 def _is_valid(words: Sequence[str]) -> bool:
     try:
         compose_cached(_list_options(mark_foreign_options(words)))
-    except (ValueError, HydraException):
+    except ValueError, HydraException:
         return False
     return True
 
@@ -92,7 +92,7 @@ def mark_foreign_options(words: Sequence[str]) -> list[str]:
         return list(words)
     try:
         config = compose_cached(_list_options([f"++{word}" if word in nested else word for word in words]))
-    except (ValueError, HydraException):  # Hydra reports it
+    except ValueError, HydraException:  # Hydra reports it
         return list(words)
     OmegaConf.set_readonly(config, False)
     removed = tuple(f"{key}." for key in schema.remove_foreign_options(config, schema.CONF, list_unseen_options()))

@@ -50,7 +50,7 @@ def _has_own_key(config: DictConfig, loader: Any, overrides: Sequence[str]) -> b
             first_values[read_spelling(override)] = value
     try:
         loader.load_sweep_config(config, list(first_values.values()))
-    except (HydraException, OmegaConfBaseException):
+    except HydraException, OmegaConfBaseException:
         return False
     return True
 

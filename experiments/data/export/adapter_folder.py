@@ -114,7 +114,7 @@ def loads_without_peft_model(kind: Any, folder: Path, check: OutputCheck) -> boo
         try:
             loaded = load_base_model(kind, str(folder), config)
             return loaded is not None and check.passes(loaded)
-        except (RuntimeError, TypeError, KeyError, AttributeError):  # it supports only some kinds of adapters
+        except RuntimeError, TypeError, KeyError, AttributeError:  # it supports only some kinds of adapters
             return False
 
 

@@ -172,7 +172,7 @@ def _fetch(url: str, file: Path, md5: str) -> None:
         before = _size(part)
         try:
             _append(url, part, file.name)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             if _size(part) > before and retries_left:
                 continue
             raise

@@ -13,10 +13,8 @@ from torch import nn
 from experiments.data.models.evonorm import EvoNorm
 from graphs.pyg import explain_failed_import
 
-Made = TypeVar("Made")
 
-
-def seeded(seed: int, make: Callable[..., Made], *args, **kwargs) -> Made:
+def seeded[Made](seed: int, make: Callable[..., Made], *args, **kwargs) -> Made:
     """Call `make(*args, **kwargs)` with the generators of torch, NumPy and Python seeded, and then restore their states.
 
     The default dtype is float32 during the call, because another dtype would draw different random numbers.

@@ -85,7 +85,7 @@ def _parse(text: str) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         try:
             data = ast.literal_eval(text.strip())  # it runs no code
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             raise error from None
     if not isinstance(data, dict) or "workers" not in data:
         data = {"workers": data}

@@ -80,7 +80,7 @@ def find_files(path: str, name: str | None, data_files: Any) -> LocalFiles:
         builder = datasets.load_dataset_builder(
             str(folder) if folder.is_dir() else path, name, data_files=_escape(data_files)
         )
-    except (OSError, RuntimeError, ValueError, datasets.exceptions.DatasetsError):
+    except OSError, RuntimeError, ValueError, datasets.exceptions.DatasetsError:
         return LocalFiles("", {})
     files = {str(split): list(names) for split, names in builder.config.data_files.items()}
     if not all(Path(file).is_file() for names in files.values() for file in names):

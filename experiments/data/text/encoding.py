@@ -2,16 +2,15 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from tqdm import tqdm
 
-T = TypeVar("T")
 BLOCK = 1000  # rows that are tokenized together
 
 
-def in_blocks(rows: Iterable[T], total: int) -> Iterator[list[T]]:
+def in_blocks[T](rows: Iterable[T], total: int) -> Iterator[list[T]]:
     """Yield the rows in blocks, and show the progress in a terminal."""
     remaining = iter(rows)
     with tqdm(desc="tokenizing", total=total, unit=" rows", leave=False, disable=None) as bar:

@@ -29,5 +29,5 @@ class WarningHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             print_warning(record.getMessage())
-        except (OSError, ValueError):  # the stream is closed
+        except OSError, ValueError:  # the stream is closed
             self.handleError(record)

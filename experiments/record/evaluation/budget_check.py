@@ -20,6 +20,6 @@ def describe_miss(config: Mapping[str, Any], last: Mapping[str, Any]) -> str:
         fitted = config.get("fitted") or {}
         guess = max(UNKNOWN_ROUND * budget.amount, spent / max(1, last["round"]))
         round_cost = float(fitted.get(ROUND_COST, guess))
-    except (ValueError, TypeError, KeyError, AttributeError):  # a user's loop may mean something else by `budget`
+    except ValueError, TypeError, KeyError, AttributeError:  # a user's loop may mean something else by `budget`
         return ""
     return budget.describe_miss(spent, round_cost)

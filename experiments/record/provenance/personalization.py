@@ -43,7 +43,7 @@ def _find_flag(name: str, sources: tuple[str, ...]) -> bool | None:
     for text in sources:
         try:
             nodes = ast.walk(ast.parse(text))
-        except (SyntaxError, ValueError, RecursionError, MemoryError):  # a record may hold anything
+        except SyntaxError, ValueError, RecursionError, MemoryError:  # a record may hold anything
             continue
         definitions |= {node.name: node for node in nodes if isinstance(node, ast.ClassDef | ast.FunctionDef)}
     pending = [name]

@@ -30,7 +30,7 @@ def read_search(recipe: str | Path) -> Search | None:
     """Return what a recipe file says about its search, or None if it says nothing or no longer exists."""
     try:
         text = Path(recipe).read_text(encoding="utf-8-sig") if Path(recipe).is_file() else ""
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     found = re.search(r"(?m)^# tuned: (.+) in (\d{1,9}) configurations$", text)
     if found is None:

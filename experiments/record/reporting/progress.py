@@ -164,7 +164,7 @@ def is_alive(folder: Path) -> bool:
     """Return whether the process that holds a folder's lock may still be running. One on another host counts as running."""
     try:
         holder = read_regular_file(folder / lock.LOCK, 1000).decode(errors="replace")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return lock.fcntl is None  # unknown on a system without locks
     process = re.fullmatch(r"process (\d{1,9}) on (.*)", holder)
     if process is None or process[2] != socket.gethostname():

@@ -84,6 +84,6 @@ class Replies:
         while True:
             try:
                 self._messages.put((pipe, pipe.recv_bytes()))
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self._messages.put((pipe, None))
                 return

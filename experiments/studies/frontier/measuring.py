@@ -95,7 +95,7 @@ def _tune(benchmark: Benchmark, options: list[str], start: Point, lengths: dict[
         try:
             config = make_config([*options, *words(point_at(json.loads(powers)))], seed=TUNING_SEED, **lengths)
             return config, _build(config)
-        except (ValueError, InstantiationException):  # a value that the method rejects does not use up a trial
+        except ValueError, InstantiationException:  # a value that the method rejects does not use up a trial
             return None
 
     def neighbours(powers: Point) -> Iterator[Point]:

@@ -3,7 +3,6 @@
 import itertools
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -15,8 +14,6 @@ ASSUMED_BANDWIDTH = 125e6  # bytes per second (1 Gbit/s), until an exchange has 
 FRAME_BYTES = 1 << 16  # a message up to this size is copied and sent whole, and a longer one is sent in pieces
 EAGER_BYTES = 1 << 22  # if a run's messages are no longer than this, they leave without waiting for their receiver
 SMALL = 2 * EAGER_BYTES  # buffers up to this size are allocated whenever an exchange needs them
-
-T = TypeVar("T")
 
 
 def expect_seconds(exchanges: int, seconds: float, message_bytes: float) -> float:
@@ -81,7 +78,7 @@ def iterate_choices(seed: int, restarts: int, rank: int) -> Iterator[list[float]
         yield from draw_choices(seed, restarts, torch.arange(first, first + 64), torch.tensor([rank]))
 
 
-def choose(free: Sequence[T], samples: Sequence[float], drop: float) -> T | None:
+def choose[T](free: Sequence[T], samples: Sequence[float], drop: float) -> T | None:
     """Return one of the `free` edges, drawn uniformly, or None if the exchange is lost, which has the probability `drop`."""
     u_drop, u_edge = samples
     return None if u_drop < drop else free[int(u_edge * len(free))]

@@ -92,6 +92,6 @@ def _find_groups(ranks: Sequence[int]) -> Iterator[dist.ProcessGroup]:
         if all(rank in members for rank in ranks):
             try:
                 group._get_sequence_number_for_group()
-            except (AttributeError, RuntimeError):
+            except AttributeError, RuntimeError:
                 continue
             yield group

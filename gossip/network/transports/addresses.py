@@ -93,7 +93,7 @@ def listens_everywhere(port: int) -> bool:
 
     try:
         connections = psutil.net_connections("tcp")
-    except (psutil.AccessDenied, OSError):  # macOS shows only the user's own processes, and only one at a time
+    except psutil.AccessDenied, OSError:  # macOS shows only the user's own processes, and only one at a time
         connections = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):

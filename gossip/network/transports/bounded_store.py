@@ -172,7 +172,7 @@ def open_file_store(path: str, limit: float) -> BoundedStore:
     return BoundedStore(call_store(lambda: dist.FileStore(path, -1), limit, f"The store in {path}"), limit)
 
 
-def call_store(function: Callable[[], T], limit: float, name: str) -> T:
+def call_store[T](function: Callable[[], T], limit: float, name: str) -> T:
     """Call a function in which torch itself talks to a store, as when it opens one, with a deadline. `name` is for the error.
 
     Raises:

@@ -94,7 +94,7 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
             client, server = self._connect()
             if server != self.server:
                 self._replay_journal(client)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             self._last_attempt = time.monotonic()
             return
         with self._lock:

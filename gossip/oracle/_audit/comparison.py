@@ -85,7 +85,7 @@ class Comparison:
         self._seconds = seconds
         try:
             expected = self._train_plainly()
-        except (RuntimeError, ValueError, IndexError, AssertionError):
+        except RuntimeError, ValueError, IndexError, AssertionError:
             if len(self._parts) == 1:
                 raise
             self._parts = [self.batch]  # its first axis need not be that of the samples

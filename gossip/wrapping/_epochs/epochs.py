@@ -7,7 +7,7 @@ import contextlib
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Generic, Self, SupportsIndex, TypeVar
+from typing import Any, Self, SupportsIndex
 
 import torch
 
@@ -18,10 +18,8 @@ from gossip.wrapping._position.passes import read_length
 from gossip.wrapping.base import WrappedOptimizer, get_manager
 from graphs.numbers import whole
 
-Batch = TypeVar("Batch")
 
-
-class Epoch(int, Generic[Batch]):
+class Epoch[Batch](int):
     """The number of an epoch of `optimizer.epochs`. Iterate over it once for its batches."""
 
     ndim = 0  # Otherwise pandas takes anything iterable for a list.
@@ -68,7 +66,7 @@ class Epoch(int, Generic[Batch]):
         return int, (int(self),)
 
 
-def epochs(
+def epochs[Batch](
     self: WrappedOptimizer,
     batches: Iterable[Batch],
     count: int,

@@ -238,7 +238,7 @@ def read_epoch(part: object) -> int | None:
 def read_length(loader: object) -> int | None:
     try:
         return len(loader) if isinstance(loader, Sized) else None
-    except (TypeError, NotImplementedError):  # a DataLoader of a stream
+    except TypeError, NotImplementedError:  # a DataLoader of a stream
         return None
 
 

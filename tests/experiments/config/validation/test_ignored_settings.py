@@ -73,7 +73,7 @@ def run(composed, *settings):
             else:
                 models = train(config, setup, evaluations.append, keep=1)
                 results = models.tolist(), evaluations[-1]["bits"], evaluations[-1]["simulated"]
-        except (ValueError, InstantiationException):
+        except ValueError, InstantiationException:
             return None
         return results, set(notes.find_notes(config, setup, settings))
 
