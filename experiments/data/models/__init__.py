@@ -4,7 +4,6 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 from threading import RLock
-from typing import TypeVar
 
 import numpy as np
 import torch
