@@ -10,9 +10,9 @@ from pathlib import Path
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments._migrations.stored_precedence import find_rules
 from experiments._overrides import read_key, strip_plus
 from experiments.config.cli.command_line import _translate
-from experiments.config.sweeps.stored_precedence import find_rules
 from experiments.config.validation.schema import CONF
 from experiments.record.provenance.roles import OF_THE_SEARCH
 from experiments.record.provenance.search_origin import Search

@@ -13,17 +13,17 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from experiments.config.resume import former_defaults
-from experiments.record.provenance.corrections import (
+from experiments._migrations import former_defaults
+from experiments._migrations.corrections import (
     REVISION,
     _find_possible_corrections,
     describe_corrections,
     find_corrections,
 )
+from experiments._migrations.upgrade import FORMER_EAGER_BYTES
 from experiments.record.provenance.data_traits import Traits
 from experiments.record.provenance.identity import compute_identity, find_origin
 from experiments.record.provenance.settings import dump, flatten_config
-from experiments.record.provenance.upgrade import FORMER_EAGER_BYTES
 
 FORMAT = 4
 FORMER_HANDSHAKE = f"clock.eager_bytes={FORMER_EAGER_BYTES}"  # the default of format 2, whose trials do not list it

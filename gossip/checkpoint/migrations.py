@@ -70,6 +70,8 @@ Version 18 changed only the records beside the checkpoints.
 Version 19 added the traffic of all workers, with the absent ones: `ledger` to the command's real live runs and its synchronous
 runs with faults, and `gossip_ledger` to a wrapped worker. Without it, the meters and `sent` give that traffic. Synchronous runs
 also have `missed_steps` once a worker has been absent, and their timeline has `paused` while an idle worker is paused.
+
+Version 20 names the classes in `run` by the modules of 0.21.0.
 """
 
 import math
@@ -83,7 +85,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 19
+VERSION = 20
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 import re
 
-from experiments.record.provenance.corrections import CORRECTIONS, RELEASES
+from experiments._migrations.corrections import CORRECTIONS, RELEASES
 from tests.support.guides import ROOT, page
 
 PAGE = page("reference/corrections.md")

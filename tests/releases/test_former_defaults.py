@@ -8,11 +8,11 @@ import torch
 
 import gossip
 from experiments import export
+from experiments._migrations import upgrade
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records
-from experiments.record.provenance import upgrade
 from tests.releases import former_runs
 from tests.releases.checkpoints.archive import extract
 

@@ -10,11 +10,11 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._migrations.upgrade import _list_choices, upgrade_config
 from experiments._overrides import read_path
 from experiments.record.files import printable
 from experiments.record.provenance.config_diff import _find_choice
 from experiments.record.provenance.settings import decode, flatten_config, format_override
-from experiments.record.provenance.upgrade import _list_choices, upgrade_config
 from gossip._utils.once import warn_once
 
 log = logging.getLogger(__name__)

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import gossip
+from experiments._migrations.corrections import find_corrections
 from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
-from experiments.record.provenance.corrections import find_corrections
 from experiments.runners.building import build
 from gossip.checkpoint.average import average_row
 

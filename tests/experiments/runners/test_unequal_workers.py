@@ -18,10 +18,11 @@ import experiments
 import gossip
 import graphs
 from experiments import train
+from experiments._migrations import corrections
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records, writing
-from experiments.record.provenance import corrections, effective, identity
+from experiments.record.provenance import effective, identity
 from gossip.faults import Cut, Drop, Kill, Pause
 from tests.releases.checkpoints import runs as released
 from tests.releases.checkpoints.archive import extract

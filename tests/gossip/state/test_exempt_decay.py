@@ -11,8 +11,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 import experiments
 import gossip
 import graphs
+from experiments._migrations.optimizer_revision import read_optimizer_revisions
 from experiments.record import records
-from experiments.record.provenance.optimizer_revision import read_optimizer_revisions
 from gossip._utils.once import forget_warnings
 from gossip.state._by_parameter import step_by_parameter
 from gossip.state.decay import WithoutDecay

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import graphs
+from experiments._migrations.corrections import find_corrections
 from experiments.config.options import make_config
-from experiments.record.provenance.corrections import find_corrections
 from experiments.runners.building import build
 
 CITIES = ["Rome", "New York", "Oslo", "Riga", "Cork"]

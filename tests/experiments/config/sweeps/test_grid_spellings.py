@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from experiments.config.sweeps import stored_precedence
+from experiments._migrations import stored_precedence
 from experiments.config.sweeps.sweep import read_jobs
 from tests.support.command import here  # noqa: F401
 

@@ -10,11 +10,11 @@ from torch.nn import functional
 import experiments
 import gossip
 import graphs
+from experiments._migrations.corrections import find_corrections
 from experiments.config.options import make_config
 from experiments.data.models.graph_models import gcn
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
-from experiments.record.provenance.corrections import find_corrections
 from gossip.state._contributors import Contributors
 
 SGD = partial(torch.optim.SGD, lr=0.5)

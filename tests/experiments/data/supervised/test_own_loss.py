@@ -11,9 +11,9 @@ from torch.testing import assert_close
 
 import experiments
 import gossip
+from experiments._migrations.corrections import find_corrections
 from experiments.data import heterogeneity
 from experiments.data.tasks import own, text
-from experiments.record.provenance.corrections import find_corrections
 from experiments.record.provenance.data_traits import get_traits, read_traits
 from tests.support.configs import config
 from tests.support.own_losses import DATA, LOSSES, Words, X, Y, each_token, second

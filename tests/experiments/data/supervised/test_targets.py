@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import experiments
+from experiments._migrations.corrections import find_corrections
 from experiments.data.chance import find_chance
 from experiments.data.models import seeded
 from experiments.data.partition import by_label, dirichlet, split_file
@@ -15,7 +16,6 @@ from experiments.data.sampling.sources import Loaded, Tensors
 from experiments.data.supervised.intake import labels_of
 from experiments.data.tasks import own
 from experiments.record import records
-from experiments.record.provenance.corrections import find_corrections
 from experiments.record.provenance.data_traits import get_traits, read_traits
 from gossip._utils.once import forget_warnings
 from tests.support.problem_forms import BINARY, ONE_HOT, Net, X, Y, logistic, of_probabilities, soft_entropy

@@ -12,10 +12,10 @@ from torch.nn import functional as F
 from torch.nn.utils.rnn import pad_sequence
 
 import experiments
+from experiments._migrations.corrections import find_corrections
 from experiments.data.supervised import defaults, evaluation
 from experiments.data.supervised.held_out import hold_out
 from experiments.data.tasks import own
-from experiments.record.provenance.corrections import find_corrections
 from experiments.record.provenance.data_traits import get_traits, read_traits
 from gossip._utils.caveat import Caveat
 from tests.support import slow_unless

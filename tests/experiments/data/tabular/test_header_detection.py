@@ -2,7 +2,7 @@
 
 import pytest
 
-from experiments.config.resume.resumed_data import describe_lost_row
+from experiments._migrations.resumed_data import describe_lost_row
 from experiments.data.tabular import hf_splits, hf_tables
 from experiments.data.tasks import table
 from experiments.data.tasks.hf import hf

@@ -11,14 +11,14 @@ from hydra.errors import InstantiationException
 from PIL import Image
 from torch import nn
 
+from experiments._migrations import former_defaults
+from experiments._migrations.upgrade import upgrade_config
 from experiments.config.options import make_config
-from experiments.config.resume import former_defaults
 from experiments.data.models import libraries
 from experiments.data.models.factories import maker
 from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks import hf
 from experiments.data.text.encoding import encode
-from experiments.record.provenance.upgrade import upgrade_config
 from experiments.runners import trainer
 from experiments.runners.building import build
 from tests.support.hugging_face import RANDOM, TINY, write_rows

@@ -12,6 +12,7 @@ from PIL import Image
 from torch import nn
 
 from experiments import export, train
+from experiments._migrations.upgrade import upgrade_config
 from experiments.config.checkpoint_config import apply_options
 from experiments.config.options import make_config
 from experiments.config.resolving import resolve_config
@@ -23,7 +24,6 @@ from experiments.data.tasks.digits import digits
 from experiments.data.tasks.images import images
 from experiments.planning.trust import with_code
 from experiments.record import records
-from experiments.record.provenance.upgrade import upgrade_config
 from experiments.record.provenance.user_code import find_user_code
 from tests.support import configs
 

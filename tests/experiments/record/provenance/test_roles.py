@@ -3,8 +3,8 @@
 import pytest
 import yaml
 
+from experiments._migrations.upgrade import CONF
 from experiments.record.provenance import roles
-from experiments.record.provenance.upgrade import CONF
 from experiments.run_config import RunConfig
 
 DEFAULTS = yaml.safe_load((CONF / "train.yaml").read_text())

@@ -8,12 +8,12 @@ import pytest
 
 import experiments
 import gossip
+from experiments._migrations.corrections import REVISION, find_corrections
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records
 from experiments.record.names import make_group_name
-from experiments.record.provenance.corrections import REVISION, find_corrections
 from experiments.record.provenance.identity import Origin, compute_identity
 from experiments.studies import find_place, remembered
 from experiments.tuning.halving import Tuner

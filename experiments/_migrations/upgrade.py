@@ -1,8 +1,8 @@
 """Brings a stored config up to date: renamed `_target_`s get their current names, and newer keys their defaults.
 
-The defaults are read from `experiments/conf`, so a new key needs no entry here. Its default must be the behaviour from before
-the key existed; `batchnorm`, `count_idle`, `clock.eager_bytes`, an algorithm's `compressor` and `FORMER_HF_OPTIONS` are the
-exceptions. Nothing that a config names is imported, and no stored file is changed.
+The defaults are read from `experiments/conf`, so a new key needs no entry here. If its default is not the behaviour from
+before the key existed, it needs one in `changed_defaults`. Nothing that a config names is imported,
+and no stored file is changed.
 """
 
 import copy
@@ -12,11 +12,12 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from experiments._migrations.changed_defaults import CHANGED_DEFAULTS
 from experiments._migrations.classes import WALKS
 from experiments._migrations.names import rename_targets
 from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live
 
-CONF = Path(__file__).parents[2] / "conf"
+CONF = Path(__file__).parents[1] / "conf"
 FORMER_HF_OPTIONS = {"test_rows": "last", "unlabelled": None}  # what task=hf did before 0.7.0
 FORMER_EAGER_BYTES = 1 << 16  # clock.eager_bytes of the simulated live clock before 0.10.0
 
@@ -36,6 +37,8 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         root["count_idle"] = True
     if not {"algorithm", "task", "launch"} <= root.keys():  # not a config of `experiments.train`
         return root
+    for changed in CHANGED_DEFAULTS.values():
+        root = changed.complete(root, changed.former)
     if isinstance(root["algorithm"], dict) and root["algorithm"].get("secret"):
         root["algorithm"]["secret"] = True  # older records stored the secret itself
     if pooled_batchnorm(root) and may_have_batchnorm(root):

@@ -7,7 +7,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from experiments.record.provenance.corrections import OPTIMIZER_REVISION, _may_step_by_parameter, list_optimizers
+from experiments._migrations.corrections import OPTIMIZER_REVISION, _may_step_by_parameter, list_optimizers
 from experiments.record.provenance.effective import class_of
 from experiments.record.provenance.settings import BUILT_OPTIMIZER, dump
 

@@ -21,6 +21,7 @@ from experiments._migrations.classes import (
     SAMPLING_CLIENTS,
     TRACKERS,
 )
+from experiments._migrations.upgrade import is_walk, may_have_batchnorm
 from experiments.data.traits import (
     _AUXILIARY_HEAD,
     _ENCODED_CLASSES,
@@ -42,7 +43,6 @@ from experiments.data.traits import (
 from experiments.record.provenance.data_traits import Traits
 from experiments.record.provenance.effective import class_of, is_paced_in_lockstep, uses_graph
 from experiments.record.provenance.settings import CONTENT
-from experiments.record.provenance.upgrade import is_walk, may_have_batchnorm
 from experiments.record.provenance.user_code import is_user_code
 
 Config = Mapping[str, Any]
@@ -63,6 +63,7 @@ RELEASES = {
     13: "0.18.0",
     14: "0.19.0",
     15: "0.20.0",
+    16: "0.21.0",
 }
 REVISION = max(RELEASES)
 # A header field: the last revision that has changed this optimizer's results, or 0.

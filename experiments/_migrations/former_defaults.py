@@ -1,7 +1,7 @@
 """Defaults that have changed between releases. A resumed run and a continued sweep keep those with which they began.
 
 So the same command continues them, and the seeds that are added to a sweep repeat its setting. An option on the command line
-overrules a former default. `experiments.record.provenance.upgrade` reads stored configs accordingly.
+overrules a former default. `experiments._migrations.upgrade` reads stored configs accordingly.
 """
 
 import contextlib
@@ -10,10 +10,8 @@ from typing import Any, NamedTuple, cast
 
 from omegaconf import DictConfig, flag_override
 
-from experiments._overrides import read_key, read_target
-from experiments.config import optional_compressor, own_files
-from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live
-from experiments.record.provenance.upgrade import (
+from experiments._migrations.changed_defaults import CHANGED_DEFAULTS, ChangedDefault
+from experiments._migrations.upgrade import (
     FORMER_EAGER_BYTES,
     FORMER_HF_OPTIONS,
     _has_unmarked_statistics,
@@ -23,6 +21,10 @@ from experiments.record.provenance.upgrade import (
     may_have_batchnorm,
     pooled_batchnorm,
 )
+from experiments._overrides import read_key, read_target
+from experiments.config import optional_compressor, own_files
+from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live
+from experiments.record.provenance.identity import read_origin
 from experiments.run_config import RunConfig
 
 StoredConfig = Mapping[str, Any]
@@ -39,12 +41,14 @@ class FormerDefault(NamedTuple):
         predates: returns whether a stored config comes from a release with this default.
         shown_by: returns whether a stored run used this default, because it came from such a release or was resumed from one.
         restore: applies this default to a current config.
+        revision: the first revision without this default, or 0 if only `predates` can tell.
     """
 
     options: tuple[str, ...]
     predates: Callable[[StoredConfig], bool]
     shown_by: Callable[[StoredConfig], bool]
     restore: Callable[[RunConfig], RunConfig]
+    revision: int = 0
 
 
 def _reset_schedule_seed(config: RunConfig) -> RunConfig:
@@ -107,6 +111,16 @@ def _make_hf_default(key: str) -> FormerDefault:
     )
 
 
+def _make_default(changed: ChangedDefault) -> FormerDefault:
+    return FormerDefault(
+        options=(changed.key,),
+        predates=lambda stored: False,
+        shown_by=lambda stored: changed.concerns(stored) and changed.get(stored, changed.former) == changed.former,
+        restore=lambda config: changed.set(config, changed.former),
+        revision=changed.revision,
+    )
+
+
 # A stored config does not name its release, but lacks the keys of later ones. Sweeps store these names.
 FORMER_DEFAULTS = {
     "schedule_seed_0": FormerDefault(  # the first release
@@ -159,11 +173,14 @@ FORMER_DEFAULTS = {
         shown_by=lambda stored: False,  # once it is resumed, only a run's overrides show it, see `resuming`
         restore=_ignore_statistics,
     ),
+    **{name: _make_default(changed) for name, changed in CHANGED_DEFAULTS.items()},
 }
 
 
-def add_hf_defaults(config: RunConfig) -> RunConfig:
-    """Add the options that a custom config for task=hf may lack. Without them, its record would look like an older release's."""
+def add_current_defaults(config: RunConfig) -> RunConfig:
+    """Add the options with a changed default that a custom config lacks, lest its record look like an older one."""
+    for changed in CHANGED_DEFAULTS.values():
+        config = changed.complete(config, changed.current)
     if not is_hf_task(config):
         return config
     missing = {key: value for key, value in HF_DEFAULTS.items() if key not in config["task"]}
@@ -212,9 +229,21 @@ def find_for_run(stored: StoredConfig) -> list[str]:
     return names
 
 
-def find_for_sweep(stored: Sequence[StoredConfig]) -> list[str]:
-    """Return the names of the former defaults of the release that started a sweep, given its jobs' stored configs."""
-    return [name for name, default in FORMER_DEFAULTS.items() if any(map(default.predates, stored))]
+def find_for_job(header: Mapping[str, Any]) -> list[str]:
+    """Like `find_for_run`, for a sweep's job. If it began after a default had changed, the former value was the user's choice."""
+    began = min(read_origin(header).revisions)
+    return [name for name in find_for_run(header.get("config", {})) if not 0 < FORMER_DEFAULTS[name].revision <= began]
+
+
+def find_for_sweep(headers: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the names of the former defaults of the release that started a sweep, given the headers of its jobs."""
+    return [
+        name
+        for name, default in FORMER_DEFAULTS.items()
+        if any(
+            default.predates(each["config"]) or min(read_origin(each).revisions) < default.revision for each in headers
+        )
+    ]
 
 
 def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterable[str]) -> RunConfig:
