@@ -9,7 +9,11 @@ import torch
 from torch import Tensor
 
 from gossip.network.payload import NotFinite
-from gossip.rates._stand_in import (
+from gossip.rates.exact import is_plain_gossip
+from gossip.rates.measured import _MAX_ROUNDS, _trace, count_affordable_rounds, measure_bytes
+from gossip.rates.method import ConsensusRate, Method
+from gossip.rates.predict import find_rate
+from gossip.rates.stand_in import (
     MAX_WORK,
     count_steps,
     depends_on_length,
@@ -18,10 +22,6 @@ from gossip.rates._stand_in import (
     is_lengthened,
     shorten,
 )
-from gossip.rates.exact import is_plain_gossip
-from gossip.rates.measured import _MAX_ROUNDS, _trace, count_affordable_rounds, measure_bytes
-from gossip.rates.method import ConsensusRate, Method
-from gossip.rates.predict import find_rate
 from graphs import Schedule
 
 _METERED_ROUNDS = 32

@@ -10,8 +10,8 @@ from gossip.algorithm import Algorithm, State, conditional_flag
 from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
 from graphs import Incompatible, Schedule, accelerated_contraction, gossip_momentum, mixing_time, slem
-from graphs._origin import has_original_methods, is_defined_in
 from graphs.numbers import whole
+from graphs.origin import has_original_methods, is_defined_in
 
 
 @lru_cache(16)  # a static schedule returns the same tensor in every round

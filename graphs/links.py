@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from graphs import delimited
-from graphs.io._latency_matrix import find_matrix, read_latencies
 from graphs.io.convert import as_topology
 from graphs.io.edge_checks import check_cut_text
 from graphs.io.edge_ends import names_ends
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix
+from graphs.io.latency_matrix import find_matrix, read_latencies
 from graphs.io.link_list import FIBRE, read_links
 from graphs.io.matrix_files import STORED, Square
 from graphs.limits import check_memory

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from graphs._origin import is_defined_in
+from graphs.origin import is_defined_in
 
 __all__ = ["TOLERANCE", "Incompatible", "aperiodic", "offence", "strongly_connected"]
 

@@ -16,7 +16,7 @@ _BY_PARAMETER, _CORRECTED, _FOR_DECAY = 9, 10, 11  # the revisions of these rele
 
 def describe_optimizer_revision(header: Mapping[str, Any], algorithm: object) -> dict[str, int]:
     """Return the header's `optimizer_revision` for a prepared algorithm, or {} if it is needless or unknown."""
-    from gossip.state._by_parameter import list_by_parameter  # here, as reading records does not need torch
+    from gossip.state.by_parameter import list_by_parameter  # here, as reading records does not need torch
 
     config = header["config"]
     is_split = any(class_of(part) in ("ByRole", "ByShape") for part in list_optimizers(config))

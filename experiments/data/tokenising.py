@@ -24,7 +24,7 @@ from experiments.data.models import libraries
 from experiments.data.tabular.hf_splits import EXTRA, load_splits
 from experiments.data.tasks.text import text_files
 from experiments.data.text.separators import find_separators
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 PIECE = 1 << 16  # characters of a text file that are read at a time
 BATCH = 1 << 19  # characters that are tokenised together

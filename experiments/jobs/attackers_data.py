@@ -9,8 +9,8 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.setup import Setup
-from gossip._utils.caveat import Caveat
 from gossip.accumulation import _without_accumulation
+from gossip.utils.caveat import Caveat
 
 
 def describe_attackers_classes(setup: Setup) -> str:

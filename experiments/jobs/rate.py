@@ -8,9 +8,9 @@ from experiments.record.graph import describe_mixing, describe_rate
 from experiments.record.provenance.effective import uses_graph
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
-from gossip.rates._stand_in import depends_on_length
 from gossip.rates.method import Method, explain_missing_rate
 from gossip.rates.predict import find_rate
+from gossip.rates.stand_in import depends_on_length
 from gossip.run.used_mixing import find_used_schedule
 from gossip.traffic.dry_run import keep_generators
 from graphs import Incompatible

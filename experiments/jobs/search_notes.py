@@ -12,7 +12,7 @@ from experiments.config.cli.recipe_file import read_overrides
 from experiments.record.diagnostics.notes import Note, NoteLog
 from experiments.record.provenance.roles import FREE_AFTER_TUNING
 from experiments.record.provenance.search_origin import read_search
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 OF_SEARCH = "search"  # the kind of these notes
 

@@ -13,13 +13,13 @@ from hydra.utils import instantiate
 import gossip
 from experiments.data.protocols import Task, layout_of
 from experiments.run_config import RunConfig
-from gossip._utils.once import in_trial
 from gossip.algorithms.walks_and_relays.random_walk import Walk
 from gossip.clocks.idle import has_idle_workers
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
-from gossip.state._by_parameter import step_by_parameter
+from gossip.state.by_parameter import step_by_parameter
 from gossip.traffic.dry_run import keep_generators
+from gossip.utils.once import in_trial
 from graphs import Schedule, as_schedule, complete
 
 log = logging.getLogger(__name__)

@@ -19,8 +19,8 @@ from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.faults import Subgraph
 from gossip.membership.group import Statuses, View
 from gossip.membership.lockstep import LockstepMember
-from gossip.network.transports._timeouts import get_reason
 from gossip.network.transports.connecting import abort_connections
+from gossip.network.transports.timeouts import get_reason
 from gossip.oracle.buffers import portable
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer

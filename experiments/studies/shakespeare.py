@@ -17,12 +17,12 @@ from typing import Any
 import torch
 
 import experiments
+from experiments.api.result import Result
 from experiments.compare import Comparison
 from experiments.data.models.transformer import GPT
 from experiments.data.partition import feature_skew
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import shakespeare
-from experiments.result import Result
 from experiments.studies import TUNING, command, compared, remembered, titled, tuned
 
 N = 8

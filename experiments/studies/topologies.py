@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import experiments
+from experiments.api.result import Result
 from experiments.data.partition import dirichlet
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.fashion import fashion
-from experiments.result import Result
 from experiments.studies import command, compared, titled, tuned
 
 N = 16

@@ -7,7 +7,7 @@ from experiments.record.evaluation.directions import HIGHER, LOWER, Directions, 
 from experiments.record.evaluation.metric_names import is_accuracy_like
 from experiments.record.provenance.settings import format_override
 from experiments.tuning.trials import _parse_name
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 
 class Direction(NamedTuple):

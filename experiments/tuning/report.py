@@ -8,7 +8,7 @@ from experiments.comparison.figures.styles import assign_markers, assign_styles
 from experiments.record.evaluation.keys import format_title
 from experiments.tuning.halving import Trial, words
 from experiments.tuning.ranges import Values, is_number, value_at
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -1,7 +1,7 @@
 """AD-PSGD: asynchronous D-PSGD, in which a worker averages with one random neighbour (Lian et al. 2018, arXiv 1710.06952).
 
 This file has no update of its own. The gradient step is `DPSGD.compute` in dpsgd.py, and the average is D-PSGD's x ← W x on a
-network of only the two workers, with the weight 1/2, which network/_pair_weight.py defines. A clock calls both:
+network of only the two workers, with the weight 1/2, which network/pair_weight.py defines. A clock calls both:
 
 - In a simulation, `AsynchronousRun._run_events` in clocks/asynchronous/run.py. For the default options on a CPU, `_run_pairs`
   below it writes out both lines of the formula, with the same result.
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from gossip.algorithms.dpsgd import DPSGD
-from gossip.network._pair_weight import PAIR_WEIGHT
+from gossip.network.pair_weight import PAIR_WEIGHT
 from graphs import static
 from graphs.analysis.moments import MAX_WORKERS
 from graphs.analysis.pair_averaging import contraction_in_turns, sample_contraction_in_turns, union_graph

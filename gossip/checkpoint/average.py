@@ -10,9 +10,9 @@ from torch import Tensor
 
 from gossip.checkpoint.lazy import CHUNK, LazyTensor, load_tensors
 from gossip.devices import widest
-from gossip.state import _average
-from gossip.state._average import SINGULAR
-from gossip.state._contributors import Contributors
+from gossip.state import average
+from gossip.state.average import SINGULAR
+from gossip.state.contributors import Contributors
 
 
 def mean(tensors: Iterable[Any], weights: Iterable[float] | None = None) -> Tensor:
@@ -116,12 +116,12 @@ def average_buffers(
     if len(workers) <= 1:  # Pooling would round a single worker's variance.
         return {name: load_tensors(values[0]).clone() for name, values in buffers.items()}
 
-    def mean_of(names: Sequence[str], pack: _average.Pack) -> Tensor:
+    def mean_of(names: Sequence[str], pack: average.Pack) -> Tensor:
         return mean((pack({name: load_tensors(worker[name]) for name in names}) for worker in workers), weights)
 
     result = {}
-    for group in _average.agree(_average.describe(zip(each, map(load_tensors, each.values()))) for each in workers):
-        result |= _average.average([group], partial(mean_of, group.names))
+    for group in average.agree(average.describe(zip(each, map(load_tensors, each.values()))) for each in workers):
+        result |= average.average([group], partial(mean_of, group.names))
     return {name: result[name] if name in result else load_tensors(first).clone() for name, first in workers[0].items()}
 
 

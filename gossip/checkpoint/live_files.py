@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.checkpoint.lazy import LazyTensor
-from gossip.state._contributors import Contributors
+from gossip.state.contributors import Contributors
 
 Table = dict[str, Any]
 

@@ -16,7 +16,7 @@ from typing import IO, NamedTuple
 
 import torch
 
-from gossip._utils.once import warn_once
+from gossip.utils.once import warn_once
 
 log = logging.getLogger("gossip")
 _END_RECORD = 22  # bytes at the end of a zip archive without a comment; the last two are the comment's length

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gossip.network.serialization import decode, encode
-from gossip.network.transports._timeouts import TimeoutReason
+from gossip.network.transports.timeouts import TimeoutReason
 from gossip.network.transports.transport import PeerError, Transport
 
 LINGER = 5.0  # seconds for which the first member waits until the others have read the last values

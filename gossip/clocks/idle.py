@@ -6,9 +6,9 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State, has_method
-from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import scatter_rows, write_back
 from gossip.clocks.gradient import select_gradient
+from gossip.clocks.kept_gradient import protect_gradient
 from gossip.devices import upload
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer

@@ -7,14 +7,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._method_hooks import count_missed_steps, is_method, on_network
 from gossip.algorithm import Algorithm, Gradient, State
-from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.gradient import SelectableGradient
 from gossip.clocks.idle import has_idle_workers
+from gossip.clocks.kept_gradient import protect_gradient
 from gossip.clocks.rounds import Rounds
 from gossip.cost.intervals import Intervals
+from gossip.method_hooks import count_missed_steps, is_method, on_network
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
 from gossip.state.row_optimizers import RowOptimizers

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from gossip._utils.native import OptionalLibrary, is_addressable
+from gossip.utils.native import OptionalLibrary, is_addressable
 
 BLOCK = 256  # at most this many elements share a scale
 Message = tuple[Tensor, ...]  # contiguous codes (m, segments, blocks, size), and scales (m, segments, blocks, 1)

@@ -8,8 +8,8 @@ from typing import Any
 from torch import Tensor
 
 from gossip.integrations.training import Training, at_average
-from gossip.wrapping._model.changes import compute_checksum
 from gossip.wrapping.base import get_manager
+from gossip.wrapping.model.changes import compute_checksum
 
 
 class HookAverage:

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from gossip.network.transports.transport import Transport
-from gossip.state import _average
-from gossip.wrapping._model.averaging import average_ranks_
-from gossip.wrapping._model.writes import distance, sketch
+from gossip.state import average
+from gossip.wrapping.model.averaging import average_ranks_
+from gossip.wrapping.model.writes import distance, sketch
 
 _BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -49,12 +49,12 @@ def _average_saved(
 ) -> dict[str, Tensor]:
     """Return the average of each tensor that differs between the ranks, among a callback's copies of the model's tensors."""
     result = differing(transport, tensors)
-    attributes = {_average.get_attribute(name) for name, _ in model.named_parameters()}
-    parameters = {path for path in tensors if _average.get_attribute(path) in attributes}
-    own = _average.describe(tensors.items(), parameters, counts=weight != 0)
-    for group in _average.agree(transport.gather(own, "describe the derived weights")):
+    attributes = {average.get_attribute(name) for name, _ in model.named_parameters()}
+    parameters = {path for path in tensors if average.get_attribute(path) in attributes}
+    own = average.describe(tensors.items(), parameters, counts=weight != 0)
+    for group in average.agree(transport.gather(own, "describe the derived weights")):
         if result.keys() & group.names:
-            result |= _average.average([group], lambda pack: mean(transport, pack(tensors), weight))
+            result |= average.average([group], lambda pack: mean(transport, pack(tensors), weight))
     return result
 
 

@@ -14,7 +14,7 @@ from gossip.membership.member import Member, Worker
 from gossip.membership.recovery import recover
 from gossip.network.exchange import DamagedMessage
 from gossip.network.network import Network
-from gossip.network.transports._timeouts import get_reason
+from gossip.network.transports.timeouts import get_reason
 from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from gossip.checkpoint.writer import GivenUp
 from gossip.membership.group import View
-from gossip.network.transports._timeouts import get_reason
+from gossip.network.transports.timeouts import get_reason
 from gossip.network.transports.transport import PeerError, Transport
 
 T = TypeVar("T")

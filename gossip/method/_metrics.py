@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip._method_hooks import MISSED, get_usage
-from gossip._utils.once import warn_once
+from gossip.method_hooks import MISSED, get_usage
 from gossip.network.network import Network
-from gossip.state._contributors import Contributors, find_attackers
+from gossip.state.contributors import Contributors, find_attackers
 from gossip.state.metrics import check_names
 from gossip.state.optimizer import LocalOptimizer
+from gossip.utils.once import warn_once
 
 log = logging.getLogger("gossip")
 

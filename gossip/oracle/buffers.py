@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from gossip.oracle.calls import mapped
 from gossip.oracle.replica import Buffers, Replica, Slots
-from gossip.state._contributors import Contributors
 from gossip.state.batchnorm import training_norms
 from gossip.state.buffers import (
     MixedBuffers,
@@ -21,6 +20,7 @@ from gossip.state.buffers import (
     get_writable_view,
     reset_nonfinite_statistics,
 )
+from gossip.state.contributors import Contributors
 
 
 class WorkerBuffers:

@@ -15,11 +15,11 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from gossip._utils.cache_folder import cache_folder, keep
-from gossip._utils.native import compiler
 from gossip.devices import copy_all
 from gossip.oracle.attention import restrict_attention
 from gossip.state.layout import Layout
+from gossip.utils.cache_folder import cache_folder, keep
+from gossip.utils.native import compiler
 
 log = logging.getLogger(__name__)
 Compile = bool | Literal["auto"]

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import torch
 
-from gossip._utils.once import is_first_mention
+from gossip.utils.once import is_first_mention
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

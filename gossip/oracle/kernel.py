@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossip._utils.native import load_library
+from gossip.utils.native import load_library
 
 SOURCE = Path(__file__).with_name("dense.cpp")
 TYPES = {torch.float32: "float", torch.float64: "double"}

@@ -19,13 +19,13 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from gossip._utils.caveat import Caveat
 from gossip.oracle.calls import Batch, cloned, mapped, take, tensors
 from gossip.oracle.joining import Scored, find_sample_axes, join
 from gossip.oracle.looped import Looped
 from gossip.oracle.objective import Objective, Traced
 from gossip.oracle.parts import Rule, WeightedMean, size_of, slices
 from gossip.oracle.replica import Buffers
+from gossip.utils.caveat import Caveat
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

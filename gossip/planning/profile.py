@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import graphs
-from gossip._method_hooks import on_network
 from gossip.algorithm import Algorithm
 from gossip.cost.measured import settle
 from gossip.devices import CPU, fork_rng
+from gossip.method_hooks import on_network
 from gossip.network.network import Network
 from gossip.network.transports.transport import Transport
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import torch
 
-from gossip._utils.caching import cache_by_value
 from gossip.compress import Compressor
 from gossip.simulation import consensus
+from gossip.utils.caching import cache_by_value
 from graphs import Schedule, Topology
 
 UNKNOWN = 0.3  # the heterogeneity that is assumed where it was not measured: that of strongly skewed labels

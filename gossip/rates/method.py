@@ -9,7 +9,7 @@ from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.idle import has_idle_workers
 from gossip.cost.model import Cost
 from graphs import Schedule
-from graphs._origin import is_defined_in
+from graphs.origin import is_defined_in
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.clocks._gradient_watch import TaskGradient
 from gossip.clocks.gradient import embed_rows
+from gossip.clocks.gradient_watch import TaskGradient
 from gossip.clocks.rounds import checked_gradient
 from gossip.network.network import Network
 

@@ -6,7 +6,7 @@ from typing import Literal
 import graphs
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous, choose_exchange_kind
-from gossip.network._pair_weight import PAIR_WEIGHT
+from gossip.network.pair_weight import PAIR_WEIGHT
 from graphs import Schedule
 from graphs.analysis.pair_averaging import union_graph
 

@@ -3,8 +3,8 @@
 import logging
 from typing import Any
 
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import warn_once
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
 

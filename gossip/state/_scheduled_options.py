@@ -7,10 +7,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import warn_once
 from gossip.state.optimizer import OptimizerFactory, adapt_options, advance_scheduler, split_made
 from gossip.state.python_state import is_from_library
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
 _STEPS = 16

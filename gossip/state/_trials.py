@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gossip._utils.once import in_trial
 from gossip.state.decay import WithoutDecay
 from gossip.state.layout import Layout
 from gossip.state.optimizer import (
@@ -19,6 +18,7 @@ from gossip.state.optimizer import (
     split_made,
 )
 from gossip.state.python_state import copy_value, find_changes, has_tensor_with_axes, is_plain
+from gossip.utils.once import in_trial
 
 Shape = tuple[int, ...]
 _STEPS = 16  # RAdam may rest for five steps, and AdaShift for ten

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from gossip.state._mode import set_mode
+from gossip.state.mode import set_mode
 
 
 def training_norms(model: nn.Module) -> dict[str, nn.Module]:

@@ -8,10 +8,10 @@ from torch import Tensor, nn
 
 from gossip import devices
 from gossip.devices import copy_all
-from gossip.state import _average
+from gossip.state import average
 from gossip.state.layout import Layout
 
-SINGULAR = _average.SINGULAR
+SINGULAR = average.SINGULAR
 
 
 def should_mix(buffers: str) -> bool:
@@ -39,7 +39,7 @@ def find_mixable(model: nn.Module) -> list[str]:
     >>> find_mixable(nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2))), find_mixable(nn.BatchNorm1d(2))
     ([], ['running_mean', 'running_var'])
     """
-    return list(_average.describe(get_dense_buffers(model).items()))
+    return list(average.describe(get_dense_buffers(model).items()))
 
 
 def _view_buffers(model: nn.Module | None) -> dict[str, Tensor]:
@@ -65,14 +65,14 @@ def average_worker_buffers(
         return [b.clone() for b in workers[0]]
     each = [dict(zip(names or get_dense_buffers(model), buffers)) for buffers in workers]
 
-    def mean_of(pack: _average.Pack) -> Tensor:
+    def mean_of(pack: average.Pack) -> Tensor:
         rows = devices.widen(torch.stack([pack(buffers) for buffers in each]))
         if weights is None:
             return rows.mean(0)
         column = rows.new_tensor(weights)[:, None]
         return (rows * column).mean(0) / column.mean()
 
-    averages = _average.average(_average.agree(_average.describe(buffers.items()) for buffers in each), mean_of)
+    averages = average.average(average.agree(average.describe(buffers.items()) for buffers in each), mean_of)
     return [averages[name] if name in averages else b.clone() for name, b in each[0].items()]
 
 

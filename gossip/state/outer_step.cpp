@@ -1,7 +1,7 @@
 // The element-wise parts of an outer step, for float32 rows on a CPU. outer_step.py has the same in torch.
 
-#include "../_utils/include/multiply_add.h"
-#include "../_utils/include/rows.h"
+#include "../utils/include/multiply_add.h"
+#include "../utils/include/rows.h"
 
 // e = beta * e + phi - x
 extern "C" void add_change(int64_t m, int64_t d, const Rows* errors, const Rows* anchors, const Rows* models, float beta, int threads) {

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from gossip._utils.native import OptionalLibrary, Rows, is_addressable
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer, is_plain_sgd
+from gossip.utils.native import OptionalLibrary, Rows, is_addressable
 
 LIBRARY = OptionalLibrary(
     Path(__file__).with_suffix(".cpp"),

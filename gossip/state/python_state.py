@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from graphs._origin import is_defined_in
+from graphs.origin import is_defined_in
 
 _SCALARS = (type(None), bool, int, float, str, np.number, np.bool_)
 _OF_TORCH = {  # attributes that torch or this library gives to any optimizer

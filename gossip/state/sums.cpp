@@ -1,7 +1,7 @@
 // Several weighted sums of float32 rows in one pass over their memory. sums.py has the same in torch.
 
-#include "../_utils/include/multiply_add.h"
-#include "../_utils/include/rows.h"
+#include "../utils/include/multiply_add.h"
+#include "../utils/include/rows.h"
 
 struct Sum {
     Rows out, a, b;

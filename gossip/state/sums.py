@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from gossip._utils.native import OptionalLibrary, Rows, is_addressable
+from gossip.utils.native import OptionalLibrary, Rows, is_addressable
 
 SMALLEST = 1 << 15  # for fewer elements, calling the kernel costs as much as it saves
 

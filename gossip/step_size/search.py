@@ -12,12 +12,10 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._method_hooks import is_method, replace_for_trial, replace_options
-from gossip._utils.caching import cache_by_value
-from gossip._utils.once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.compress.compressor import unbiased
 from gossip.compress.surrogate import surrogate_of
+from gossip.method_hooks import is_method, replace_for_trial, replace_options
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite
 from gossip.state.by_shape import bind_layout
@@ -26,6 +24,8 @@ from gossip.state.optimizer import sgd, skip_unused
 from gossip.step_size.lag import attach_watch
 from gossip.step_size.limits import step_size
 from gossip.traffic.dry_run import keep_generators
+from gossip.utils.caching import cache_by_value
+from gossip.utils.once import in_trial
 from graphs import Schedule, Topology, as_schedule
 
 log = logging.getLogger(__name__)

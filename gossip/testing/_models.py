@@ -4,8 +4,8 @@ from typing import Any
 
 from torch import nn
 
-from gossip.oracle._audit.comparison import Comparison
-from gossip.oracle._audit.verdict import judge
+from gossip.oracle.audit.comparison import Comparison
+from gossip.oracle.audit.verdict import judge
 from gossip.oracle.calls import Loss, default_loss
 from gossip.state.layout import Layout
 from gossip.testing.laws import LawViolation, Report

@@ -12,13 +12,12 @@ from torch import Tensor, nn
 
 import graphs
 from gossip import checkpoint
-from gossip._method_hooks import is_method, on_network
-from gossip._utils.once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.idle import has_idle_workers
 from gossip.clocks.live.pair import refuse_unless_pairwise
+from gossip.method_hooks import is_method, on_network
 from gossip.network.network import Network
 from gossip.network.skipping import choose_network
 from gossip.simulation import consensus_distance
@@ -32,6 +31,7 @@ from gossip.testing.probes import Borrowing, Drawing, Opaque, OwnModel, Split, W
 from gossip.testing.processes import wrapped
 from gossip.testing.refusals import Refusals
 from gossip.testing.threads import in_threads
+from gossip.utils.once import in_trial
 
 LAWS = Laws()
 Cases = list[Case]

@@ -12,10 +12,10 @@ from torch import Tensor
 
 import graphs
 from gossip import rng
-from gossip._method_hooks import replace_options
 from gossip.algorithm import Algorithm, Gradient, check
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds
+from gossip.method_hooks import replace_options
 from gossip.network.network import Network
 from gossip.network.placement import Placement
 from gossip.state import tree

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 import torch
 
-from gossip._utils.once import in_trial
+from gossip.utils.once import in_trial
 
 
 @contextlib.contextmanager

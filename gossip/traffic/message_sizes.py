@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from gossip._method_hooks import replace_options
 from gossip.compress.compressor import counting
+from gossip.method_hooks import replace_options
 from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
 from gossip.traffic.dry_run import dry_run

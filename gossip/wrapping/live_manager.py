@@ -13,26 +13,26 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from gossip._utils.once import is_first_mention
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import is_finite
-from gossip.clocks.live._meeting import FINISH, Arrival, Verdict, attend, close_edges
 from gossip.clocks.live.clock import Live
+from gossip.clocks.live.meeting import FINISH, Arrival, Verdict, attend, close_edges
 from gossip.devices import host_as_default
 from gossip.membership.live import LiveMember, LiveWorker
 from gossip.network.transports.transport import OutOfStep, PeerError, Transport
 from gossip.state.buffers import reset_nonfinite_statistics
 from gossip.state.metrics import average_metrics, has_state_metrics, read_metrics
 from gossip.step_size.search import prepare
-from gossip.wrapping._model.final_buffers import FinalBuffers
-from gossip.wrapping._model.gradient import LoopGradient
-from gossip.wrapping._model.model_row import ModelRow
-from gossip.wrapping._model.modes import changes_weights, swap_in_training_mode, training_mode
-from gossip.wrapping._model.row_state import restoring_buffers
-from gossip.wrapping._model.writes import Write, apply_write, distance, sketch
-from gossip.wrapping._position.lateness import LateSteps
+from gossip.utils.once import is_first_mention
 from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
+from gossip.wrapping.model.final_buffers import FinalBuffers
+from gossip.wrapping.model.gradient import LoopGradient
+from gossip.wrapping.model.model_row import ModelRow
+from gossip.wrapping.model.modes import changes_weights, swap_in_training_mode, training_mode
+from gossip.wrapping.model.row_state import restoring_buffers
+from gossip.wrapping.model.writes import Write, apply_write, distance, sketch
 from gossip.wrapping.options import LiveKeywords
+from gossip.wrapping.position.lateness import LateSteps
 from gossip.wrapping.preemption import Signal
 from graphs import Schedule, Topology, complete
 

@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from gossip.checkpoint.description import strip_wrappers
 from gossip.checkpoint.lazy import map_tensors
 from gossip.network.serialization import encode
-from gossip.wrapping._model.fitting import STRICT, StateMismatch
+from gossip.wrapping.model.fitting import STRICT, StateMismatch
 
 log = logging.getLogger("gossip")
 _STATE_DICT_KEYS = {"_last_lr", "param_groups", "_growth_tracker"}  # of torch's schedulers, optimizers and GradScaler

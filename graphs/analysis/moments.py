@@ -13,9 +13,9 @@ from functools import partial
 import numpy as np
 import torch
 
-from graphs._origin import is_defined_in
 from graphs.analysis import solvers
 from graphs.mixing.schedules import Schedule
+from graphs.origin import is_defined_in
 
 log = logging.getLogger(__name__)
 MAX_WORKERS = 256  # the map acts on n² numbers

@@ -9,11 +9,11 @@ import numpy as np
 
 from graphs.delimited import Sheet, fold, notation
 from graphs.delimited.units import LENGTH, parse_name
-from graphs.io._stored_weights import note_unread_weights
 from graphs.io.convert import from_edges
 from graphs.io.edge_checks import Check
 from graphs.io.edge_ends import ENDS, locate_ends, parse_id, read_labels, worker_numbers
 from graphs.io.edge_kinds import locate_ends_beside_kind
+from graphs.io.stored_weights import note_unread_weights
 from graphs.topology import Topology
 
 _LENGTH = "(length|distance).*|(len|dist)(km|m|mi)?|km|kilomet(re|er)s|miles"

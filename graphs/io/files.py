@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 from graphs import delimited
 from graphs.delimited.sheet import add_report, is_reporting
 from graphs.io import edge_checks, notations
-from graphs.io._imported_weights import describe_sums, review_weights
-from graphs.io._stored_weights import WeightsByRound, reverses_links
 from graphs.io.edge_ends import names_ends
 from graphs.io.edge_list import read_edges
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix, read_graph
+from graphs.io.imported_weights import describe_sums, review_weights
 from graphs.io.matrix_files import STORED, read_stored_matrix, read_text_matrix
+from graphs.io.stored_weights import WeightsByRound, reverses_links
 from graphs.topology import Topology
 
 __all__ = ["from_file"]

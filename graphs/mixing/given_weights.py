@@ -5,9 +5,9 @@ import warnings
 import torch
 from torch import Tensor
 
-from graphs.io._stored_weights import UNREAD, WeightsByRound, list_stored_weights
 from graphs.io.convert import as_topology
-from graphs.mixing._balance import ROUNDING, balance_sums, measure_sums
+from graphs.io.stored_weights import UNREAD, WeightsByRound, list_stored_weights
+from graphs.mixing.balance import ROUNDING, balance_sums, measure_sums
 from graphs.properties import DUST, TOLERANCE, entries, matrix, without_drift
 from graphs.topology import Topology, checked_topology
 

@@ -8,7 +8,7 @@ import torch
 import gossip
 import graphs
 from experiments.data.tasks.digits import digits
-from gossip.clocks._simulated_live.clock import SimulatedLive
+from gossip.clocks.simulated_live.clock import SimulatedLive
 
 from .harness import Row, at_least, side_by_side
 

@@ -16,8 +16,8 @@ import torch
 import experiments
 import gossip
 import graphs
+from experiments.api.result import Result
 from experiments.record.writing import Writer
-from experiments.result import Result
 
 from .harness import Row, at_most
 

@@ -12,7 +12,7 @@ from experiments.runners.building import build
 from experiments.runners.trainer import read_checkpoint, start_run
 from gossip.clocks.rounds import Rounds
 from gossip.oracle.buffers import buffers_of
-from gossip.state._contributors import Contributors
+from gossip.state.contributors import Contributors
 
 ATTACK = {"attack": "label_flip", "attack.workers": [0, 2]}
 UNEQUAL = {"partition": "lognormal", "objective": "samples"}

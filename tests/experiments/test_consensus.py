@@ -19,7 +19,7 @@ from experiments.jobs.rate import explain_run_without_rate
 from experiments.record import records
 from experiments.record.recorder import Recorder
 from experiments.runners.building import build
-from gossip.rates import _stand_in
+from gossip.rates import stand_in
 from tests.support.command import here  # noqa: F401
 
 pytestmark = pytest.mark.integration
@@ -306,7 +306,7 @@ def test_gap_without_a_single_rate_is_marked_everywhere(train, tmp_path, capsys)
 
 
 def test_command_says_that_a_shorter_model_stood_in(capsys, monkeypatch):
-    monkeypatch.setattr(_stand_in, "MAX_WORK", 10**7)
+    monkeypatch.setattr(stand_in, "MAX_WORK", 10**7)
     monkeypatch.setattr(_consensus_rows, "MAX_WORK", 10**5)
     words = ["task=quadratic", "task.d=4096", "n=4", "recipe=choco_block_sign"]
     assert consensus.main([*words, "rounds=100", "out=null"]) == 0

@@ -7,8 +7,8 @@ import pytest
 from experiments.runners.processes.failures import Cause, Failure
 from experiments.runners.processes.outcome import WorkerError
 from gossip import CheckpointError, PeerError
-from gossip.checkpoint._mismatch import OptionMismatch
-from gossip.network.transports._timeouts import TimeoutReason
+from gossip.checkpoint.mismatch import OptionMismatch
+from gossip.network.transports.timeouts import TimeoutReason
 
 
 @pytest.mark.parametrize(

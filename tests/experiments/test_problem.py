@@ -19,7 +19,7 @@ from experiments.config.options import make_config
 from experiments.record import records
 from experiments.record.evaluation.metric_names import read_direction
 from experiments.runners.building import build
-from gossip._utils import native
+from gossip.utils import native
 from tests.support import under_torchrun
 from tests.support.replay import count_ordinary_rounds
 

@@ -12,7 +12,7 @@ import torch
 
 import experiments
 import graphs
-from experiments.config.sweeps.python_grid import list_points
+from experiments.api.python_grid import list_points
 from experiments.record import records
 
 X = torch.randn(32, 3, generator=torch.Generator().manual_seed(0))
@@ -188,9 +188,3 @@ def test_a_graph_of_a_fixed_size_sets_n(tmp_path):
     assert [len(run.models) for run in runs] == [34, 16, 3, 16, 16]
     with pytest.raises(ValueError, match="n=16, but the schedule connects 34"):
         experiments.run(task="quadratic", graph="karate", n=16, folder=None)
-
-
-def test_a_star_import_has_the_function_and_the_first_releases_class():
-    names = {}
-    exec("from experiments.sweep import *", names)
-    assert {"sweep", "Sweep"} <= names.keys()

@@ -8,8 +8,8 @@ import torch
 
 import gossip
 import graphs
-from gossip._utils.caching import cache_by_value
 from gossip.planning.slowdown import lag
+from gossip.utils.caching import cache_by_value
 
 
 def pair(k):

@@ -11,8 +11,8 @@ from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records
 from experiments.record.recorder import Recorder
-from gossip._utils.once import forget_warnings
 from gossip.faults import Faults, Kill
+from gossip.utils.once import forget_warnings
 from tests.support import launch, values
 
 SLOW = gossip.work.Slow(gossip.work.Constant(1.0), 4, (0,))

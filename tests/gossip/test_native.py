@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from gossip._utils import native
-from gossip._utils.once import forget_warnings
+from gossip.utils import native
+from gossip.utils.once import forget_warnings
 from tests.support import NEVER, PATIENCE, until
 from tests.support.timing import Clock
 

@@ -12,7 +12,7 @@ from gossip import rng
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.compress.coding import index
 from gossip.faults import Kill
-from gossip.oracle import _inference
+from gossip.oracle import inference
 
 STRAGGLER = gossip.work.Slow(gossip.work.Constant(0.01), 10.0, [0])
 SGD = partial(torch.optim.SGD, lr=0.1)
@@ -171,7 +171,7 @@ def test_kernel_packs_many_short_rows_as_torch_does(d, k, monkeypatch):
 
 def test_evaluation_calls_outputs_that_a_script_has_replaced(monkeypatch):
     oracle = gossip.Oracle(torch.nn.Linear(1, 1), torch.nn.MSELoss())
-    assert not any(_inference._is_overridden(oracle, name) for name in ("outputs", "predict"))
+    assert not any(inference._is_overridden(oracle, name) for name in ("outputs", "predict"))
     monkeypatch.setattr(gossip.Oracle, "outputs", lambda *_: 7)
-    with _inference.load(oracle, torch.zeros(2), {}, predicts=False) as forward:
+    with inference.load(oracle, torch.zeros(2), {}, predicts=False) as forward:
         assert forward(torch.ones(1, 1)) == 7

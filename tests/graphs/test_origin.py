@@ -11,7 +11,7 @@ from torch.nn.utils.parametrizations import weight_norm
 import gossip
 from experiments.data.models.audit import _has_known_layers
 from gossip.compress.compressor import is_built_in
-from graphs._origin import is_defined_in
+from graphs.origin import is_defined_in
 
 SOURCE = """
 import gossip, torch

@@ -10,8 +10,8 @@ import gossip
 import graphs
 from experiments.config.options import make_config
 from experiments.jobs import job
-from gossip.clocks._simulated_live.ending import run_final_rounds
 from gossip.clocks.live import _link
+from gossip.clocks.simulated_live.ending import run_final_rounds
 from gossip.faults import Cut, Drop, Kill
 from tests.support import PATIENCE, simulated_live, until
 from tests.support.live_threads import start, together

@@ -9,9 +9,9 @@ import torch
 
 import gossip
 import graphs
-from gossip.clocks._simulated_live.clock import SimulatedLive
-from gossip.cost._queues import MessageQueues
+from gossip.clocks.simulated_live.clock import SimulatedLive
 from gossip.cost.links import two_level
+from gossip.cost.queues import MessageQueues
 from gossip.run.options import RunOptions
 from gossip.simulation import _Simulation
 

@@ -19,8 +19,8 @@ import gossip
 import graphs
 from experiments.runners.building import build
 from experiments.runners.trainer import train
-from gossip.wrapping._position.batches import RepeatedBatches
-from gossip.wrapping._position.progress import FollowingScheduler
+from gossip.wrapping.position.batches import RepeatedBatches
+from gossip.wrapping.position.progress import FollowingScheduler
 from tests.docs.tables_algorithms import ALGORITHMS, asynchronous, live, made
 from tests.support import PATIENCE, launch, until, values
 from tests.support.configs import config

@@ -12,9 +12,9 @@ from torch.nn import functional
 import gossip
 import graphs
 from experiments.data.tasks.quadratic import quadratic
-from gossip._replay import choice
-from gossip._utils import native
 from gossip.clocks.asynchronous.run import AsynchronousRun
+from gossip.replay import choice
+from gossip.utils import native
 
 N, D = 5, 12
 SGD = partial(torch.optim.SGD, lr=0.02)

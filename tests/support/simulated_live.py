@@ -4,7 +4,7 @@ import torch
 
 import gossip
 import graphs
-from gossip.clocks._simulated_live.clock import SimulatedLive
+from gossip.clocks.simulated_live.clock import SimulatedLive
 from gossip.oracle.buffers import buffers_of
 from gossip.run.asynchronous_faults import inject_faults
 from gossip.work import Exponential

@@ -15,7 +15,7 @@ from experiments._overrides import read_path
 from experiments.record.files import printable
 from experiments.record.provenance.config_diff import _find_choice
 from experiments.record.provenance.settings import decode, flatten_config, format_override
-from gossip._utils.once import warn_once
+from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
 _DEFAULT_CHOICES = {"optimizer": "sgd", "scheduler": "constant"}

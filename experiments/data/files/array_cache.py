@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from gossip._utils.cache_folder import cache_folder, keep
+from gossip.utils.cache_folder import cache_folder, keep
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from uuid import uuid4
 from tqdm import tqdm
 
 from experiments.data.files.paths import existing
-from gossip._utils.cache_folder import cache_folder
+from gossip.utils.cache_folder import cache_folder
 
 SILENCE = 30  # seconds to wait for a server's response
 QUEUE = 600  # seconds to wait for another process that downloads the same data set but makes no progress

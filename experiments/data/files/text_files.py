@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from graphs.delimited.decoding import OPENERS
 
 FORMATS = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".parquet": "parquet", ".arrow": "arrow"}

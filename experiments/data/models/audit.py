@@ -7,10 +7,10 @@ from typing import Any
 from torch import nn
 
 from experiments.data.models.initialization import ModelFactory
-from gossip.oracle._audit.comparison import Comparison
-from gossip.oracle._audit.isolation import TENSOR_HOOKS
-from gossip.oracle._audit.verdict import TOO_LARGE, Verdict, is_large, judge
-from graphs._origin import is_defined_in
+from gossip.oracle.audit.comparison import Comparison
+from gossip.oracle.audit.isolation import TENSOR_HOOKS
+from gossip.oracle.audit.verdict import TOO_LARGE, Verdict, is_large, judge
+from graphs.origin import is_defined_in
 
 _BUILT_IN = {
     f"experiments.data.{name}"

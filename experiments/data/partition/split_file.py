@@ -16,7 +16,7 @@ from experiments.data.files.paths import existing
 from experiments.data.files.token_files import natural
 from experiments.data.partition import Partition, checked
 from experiments.data.traits import NO_HEADER
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from graphs.delimited import decode
 
 

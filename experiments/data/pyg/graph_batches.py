@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.oracle.calls import arguments, mapped
-from gossip.state._mode import set_mode
+from gossip.state.mode import set_mode
 
 
 def count_node_features(inputs: Any) -> int | None:

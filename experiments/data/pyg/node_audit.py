@@ -9,9 +9,9 @@ from torch.nn import functional
 
 from experiments.data.pyg.node_models import without_cached_graph
 from gossip import rng
-from gossip.oracle._audit.comparison import WORKERS, Comparison, copy_to_cpu
+from gossip.oracle.audit.comparison import WORKERS, Comparison, copy_to_cpu
 from gossip.oracle.calls import Loss
-from gossip.state._mode import set_mode
+from gossip.state.mode import set_mode
 
 
 class NodeComparison(Comparison):

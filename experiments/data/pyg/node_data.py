@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from graphs import Topology
 from graphs.io.convert import join
 from graphs.limits import check_memory

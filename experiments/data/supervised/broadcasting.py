@@ -9,10 +9,10 @@ from typing import Any
 
 from torch.overrides import TorchFunctionMode
 
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import warn_once
 from gossip.oracle.calls import tensors
 from gossip.oracle.criteria import DISTANCES
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
 

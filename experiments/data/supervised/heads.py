@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip._utils.caveat import Caveat
 from gossip.oracle.criteria import CATEGORICAL, DISTANCES, THRESHOLDS, Call
+from gossip.utils.caveat import Caveat
 
 _UNRELATED = 2
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 _MOVE = "Move the channels to the front: x.transpose(0, 3, 1, 2) in NumPy, or x.permute(0, 3, 1, 2) in torch."
 

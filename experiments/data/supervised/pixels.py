@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from experiments.data.augment import Standardise
-from gossip._utils.native import OptionalLibrary
+from gossip.utils.native import OptionalLibrary
 
 LIBRARY = OptionalLibrary(
     Path(__file__).with_suffix(".cpp"),

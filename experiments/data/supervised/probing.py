@@ -12,8 +12,8 @@ from torch import Tensor
 
 from experiments.data.models import seeded
 from gossip import devices
-from gossip._utils.dispatch import intercept_operators
 from gossip.oracle.calls import mapped
+from gossip.utils.dispatch import intercept_operators
 
 _MIXED_DEVICES = re.compile(r"(same|two|mixed|different) devices?|allocated on MPS device|Input type \(torch\.")
 

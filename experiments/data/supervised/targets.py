@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from experiments.data.partition import Partition
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 FEW = 20  # whole numbers with at most this many distinct values look like classes
 BY_LABEL = ("dirichlet", "balanced_dirichlet", "by_label", "sorted_by_label")

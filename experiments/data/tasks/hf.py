@@ -48,7 +48,7 @@ from experiments.data.text.separators import find_separators
 from experiments.data.text.text_classification import TextClassification, choose_padding
 from experiments.data.traits import CHAT_TEMPLATE, DROPPED_UNLABELLED, SPREAD_TEST_ROWS
 from experiments.data.transforms.custom_transforms import Transform, warn_of_thumbnails
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from graphs.delimited import fold
 from graphs.numbers import whole
 

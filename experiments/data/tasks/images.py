@@ -13,7 +13,7 @@ from experiments.data.files.paths import existing
 from experiments.data.supervised import samples
 from experiments.data.supervised.task import Supervised
 from experiments.data.transforms.custom_transforms import TRIALS, warn_of_thumbnails
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from graphs import delimited
 
 log = logging.getLogger(__name__)

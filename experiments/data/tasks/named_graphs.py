@@ -13,7 +13,7 @@ from experiments.data.partition.graph_cut import quotient as quotient_of
 from experiments.data.pyg.node_data import check_homogeneous, prepare_data, read_simple_graph
 from experiments.data.pyg.node_partition import PartitionFunction, assign_nodes
 from experiments.data.tasks.nodes import Nodes
-from gossip._utils.cache_folder import cache_folder
+from gossip.utils.cache_folder import cache_folder
 from graphs import Topology
 from graphs.pyg import import_pyg
 

@@ -19,7 +19,7 @@ from experiments.data.models.transformer import GPT
 from experiments.data.partition import iid
 from experiments.data.supervised.losses import accuracy, same
 from experiments.data.supervised.task import Supervised
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from graphs.delimited.decoding import _COPIES, OPENERS
 from graphs.limits import check_memory
 

@@ -10,7 +10,7 @@ import numpy as np
 from experiments.data.sampling.batches import BLANK
 from experiments.data.text.completions import Columns, Encoded, Fault
 from experiments.data.text.encoding import decode
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 SHOWN = 5  # the number of categories that a warning names
 

@@ -5,7 +5,7 @@ of its jobs, wherever these ran, and prints each once (`merge_notes`). `experime
 settings and results, and `experiments.record.diagnostics.warning_capture` makes a note of every warning that is logged or raised.
 
 A note that bears on the result has a `caveat`, which `compare` and `tune` repeat. The code that warns marks its text with
-`gossip._utils.caveat.Caveat`, or logs it with `extra={"caveat": …}`.
+`gossip.utils.caveat.Caveat`, or logs it with `extra={"caveat": …}`.
 """
 
 import logging
@@ -23,7 +23,7 @@ NO_GRAPH = "no_graph"  # the kind of the note that a method ignores the chosen g
 NO_COMPRESSOR = "no_compressor"  # the kind of the note that a method takes no compressor
 NO_OPTION = "no_option"  # the kind of the note that a job lacks an option which its sweep adds
 CAUGHT = "caught"  # the kind of a warning that was logged or raised
-# The caveat of `gossip._utils.caveat`, whose import would load torch.
+# The caveat of `gossip.utils.caveat`, whose import would load torch.
 UNREAD_RATE = "the method does not read run.lr, so the learning rate has no effect"
 REPORTED = {
     "is_reported": True
@@ -44,7 +44,7 @@ _FORMER_CAVEATS = (
 
 
 class _MarkedText(str):
-    """A text with a caveat, like `gossip._utils.caveat.Caveat`, for readers of records, which do not import torch."""
+    """A text with a caveat, like `gossip.utils.caveat.Caveat`, for readers of records, which do not import torch."""
 
     caveat: str
 

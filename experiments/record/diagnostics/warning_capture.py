@@ -175,7 +175,7 @@ def forget_shown_warnings() -> None:
     """Forget which warnings have been given, so that an earlier run in this process hides none from the next."""
     with _lock, warnings.catch_warnings():  # it counts as a change of the filters, which clears Python's memory
         pass
-    if once := sys.modules.get("gossip._utils.once"):  # an import would load torch, which --help does not need
+    if once := sys.modules.get("gossip.utils.once"):  # an import would load torch, which --help does not need
         once.forget_warnings()
 
 

@@ -11,15 +11,15 @@ from experiments.data.full_gradient import with_full_gradients
 from experiments.data.models import seeded
 from experiments.data.protocols import Task
 from experiments.record.evaluation.keys import _OBJECTIVE_METRICS
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import warn_once
 from gossip.algorithm import Algorithm, get_sample_counts
 from gossip.devices import as_double
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.replica import Buffers
-from gossip.run._penalty import get_method_l1, get_task_l1
+from gossip.run.penalty import get_method_l1, get_task_l1
 from gossip.state.decay import _find_coupled_decay
 from gossip.state.optimizer import LocalOptimizer
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
 

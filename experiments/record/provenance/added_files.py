@@ -181,6 +181,6 @@ def _hash(value: object) -> str:
 
 
 def _find_store() -> Path:
-    from gossip._utils.cache_folder import cache_folder  # here, as it imports torch, which `compare` does not need
+    from gossip.utils.cache_folder import cache_folder  # here, as it imports torch, which `compare` does not need
 
     return cache_folder() / "added"

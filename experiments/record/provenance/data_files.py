@@ -165,7 +165,7 @@ def _list_folder(root: str, patterns: Sequence[str] = _ALL) -> list[tuple[str, s
 def _digest(files: Sequence[tuple[str, str]], whole: bool = False) -> str | None:
     """Hash the names and contents of files, or return None if there are none. Large files are hashed again only if changed."""
     # Here, as it imports torch, which `compare` does not need.
-    from gossip._utils.cache_folder import cache_folder, keep
+    from gossip.utils.cache_folder import cache_folder, keep
 
     if not files:
         return None

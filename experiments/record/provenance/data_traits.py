@@ -33,8 +33,8 @@ def get_traits(task: object) -> Traits:
 
 def _has_custom_layers(task: Any) -> bool:
     # These import torch, which reading records does not need.
-    from gossip.oracle._closures import has_closures
-    from gossip.oracle._modes import has_custom_switch
+    from gossip.oracle.closures import has_closures
+    from gossip.oracle.modes import has_custom_switch
 
     model = model_of(task)
     if model is None:

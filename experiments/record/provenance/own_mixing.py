@@ -47,7 +47,7 @@ def merge_used_links(flags: Iterable[Sequence[bool]]) -> UsedLinks:
 
 def may_have_own_mixing(algorithm: "Algorithm") -> bool:
     """Return whether the algorithm is user-defined and not an all-reduce. For all others, `uses_graph` reads the config."""
-    from graphs._origin import is_defined_in  # reading records does not need this package
+    from graphs.origin import is_defined_in  # reading records does not need this package
 
     return not is_defined_in(type(algorithm), "gossip") and not algorithm.averages_all
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from experiments.runners.processes.outcome import OptionError, WorkerError
 from gossip import NotFinite, PeerError
-from gossip.network.transports._timeouts import TimeoutReason, get_reason
+from gossip.network.transports.timeouts import TimeoutReason, get_reason
 
 
 class Cause(IntEnum):

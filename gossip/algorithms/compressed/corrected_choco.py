@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import warn_once
 from gossip.algorithm import Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
 from gossip.network.payload import Update
 from gossip.step_size.correction import SHARE, default_correction
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
 from graphs import Schedule
 from graphs.numbers import within
 

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.algorithms._rescaling import LEAST_RATE
-from gossip.state._plain_sgd import _describe_other_step
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.state.plain_sgd import _describe_other_step
 from graphs import Incompatible
 from graphs.numbers import within
 

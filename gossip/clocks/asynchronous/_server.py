@@ -5,11 +5,11 @@ from functools import partial
 
 from torch import Tensor
 
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import warn_once
-from gossip.state._decay_parts import list_decays, with_divided_decay
+from gossip.state.decay_parts import list_decays, with_divided_decay
 from gossip.state.optimizer import OptimizerFactory, _get_factory_name
 from gossip.state.row_optimizers import RowOptimizers
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
 
 log = logging.getLogger("gossip")
 

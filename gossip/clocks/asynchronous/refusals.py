@@ -1,10 +1,10 @@
 """Checks that reject algorithms and compressors that cannot run under the asynchronous clock."""
 
-from gossip._method_hooks import refuse_method
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.groups import Graph
 from gossip.clocks.gradient import needs_lockstep
 from gossip.compress.compressor import counting, made_of
+from gossip.method_hooks import refuse_method
 from graphs import Incompatible, pairwise
 
 

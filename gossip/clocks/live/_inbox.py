@@ -7,7 +7,7 @@ import contextlib
 import torch
 import torch.distributed as dist
 
-from gossip.clocks.live._rules import FRAME_BYTES
+from gossip.clocks.live.rules import FRAME_BYTES
 
 INBOXES = 2  # A worker sends its third message of an edge only after a reply, which says that the first has been read.
 _FIRST_TAG = 2  # the lower ones are those of frames and of other pieces

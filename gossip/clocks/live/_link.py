@@ -28,7 +28,7 @@ from torch import Tensor
 
 from gossip.clocks.live import liveness
 from gossip.clocks.live._inbox import INBOXES, Inbox, list_tags
-from gossip.clocks.live._rules import EAGER_BYTES, FRAME_BYTES
+from gossip.clocks.live.rules import EAGER_BYTES, FRAME_BYTES
 from gossip.network.transports.channels import Channel
 from gossip.network.transports.gloo import NEVER, _make_devices, uses_libuv
 from gossip.network.transports.waiter import CHECK_INTERVAL, GRACE, start_waiting

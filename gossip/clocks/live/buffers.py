@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from gossip.clocks.live._rules import SMALL, seconds_until_turn
 from gossip.clocks.live.pair import PairBuffers, PairNetwork
+from gossip.clocks.live.rules import SMALL, seconds_until_turn
 
 
 class _Loan(NamedTuple):

@@ -1,6 +1,6 @@
 """Checks of the arguments of a live run."""
 
-from gossip.network._pair_weight import PAIR_WEIGHT
+from gossip.network.pair_weight import PAIR_WEIGHT
 from graphs import Incompatible, Schedule, Topology, from_edges
 
 

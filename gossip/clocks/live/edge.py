@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gossip.clocks.live import _rules
+from gossip.clocks.live import rules
 from gossip.clocks.live._link import MODELS, NOTES, Link, Silence
 from gossip.clocks.live.pair import PairNetwork
 from gossip.faults import _induced
@@ -389,7 +389,7 @@ def _agree_on_rounds(
     for edge, other in _swap(messages, lose).items():
         rounds, seed, drop = min(proposals[edge], _PROPOSAL.unpack(bytes(other.tolist())))
         if rounds > 0:
-            (is_used,) = _rules.draw_final_rounds(seed, torch.tensor(edge.pair)[:, None], rounds, drop)
+            (is_used,) = rules.draw_final_rounds(seed, torch.tensor(edge.pair)[:, None], rounds, drop)
             rounds_of[edge] = set(is_used.nonzero()[:, 0].tolist())
     return rounds_of
 

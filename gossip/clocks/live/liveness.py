@@ -6,7 +6,7 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 
-from gossip._utils.once import is_first_mention
+from gossip.utils.once import is_first_mention
 
 log = logging.getLogger("gossip")
 STALL_TIMEOUTS = 5  # `finish` waits this many timeouts for a living worker while nobody takes a step

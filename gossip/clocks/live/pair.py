@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._method_hooks import refuse_method
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import FiniteNetwork, is_finite
 from gossip.clocks.gradient import needs_lockstep
 from gossip.clocks.idle import refuse_idle_workers
 from gossip.compress.compressor import counting, made_of
+from gossip.method_hooks import refuse_method
 from gossip.network.message import Message
 from gossip.network.meter import Meter
 from gossip.network.network import Network

@@ -11,7 +11,7 @@
 #include <immintrin.h>
 #endif
 
-#include "../../_utils/include/multiply_add.h"
+#include "../../utils/include/multiply_add.h"
 
 static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "several bytes of codes are read as one word");
 

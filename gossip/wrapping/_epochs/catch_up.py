@@ -32,8 +32,8 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from gossip.devices import host_as_default
-from gossip.network.transports._counting import ScriptCollectives
 from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, SHORTEST_PAUSE
+from gossip.network.transports.counting import ScriptCollectives
 from gossip.network.transports.transport import PeerError, Transport
 from gossip.network.waits import pause
 from gossip.wrapping._epochs.leaving import LeavingReport, await_report

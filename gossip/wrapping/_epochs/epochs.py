@@ -14,8 +14,8 @@ import torch
 from gossip.wrapping._epochs.live_loop import LiveLoop
 from gossip.wrapping._epochs.lockstep_loop import LockstepLoop
 from gossip.wrapping._epochs.loop import Loop, average_lengths
-from gossip.wrapping._position.passes import read_length
 from gossip.wrapping.base import WrappedOptimizer, get_manager
+from gossip.wrapping.position.passes import read_length
 from graphs.numbers import whole
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Generator
 from typing import Any, cast
 
-from gossip.clocks.live._meeting import EPOCH, Arrival
+from gossip.clocks.live.meeting import EPOCH, Arrival
 from gossip.wrapping._epochs.loop import Loop
-from gossip.wrapping._position.passes import END
 from gossip.wrapping.live_manager import LiveManager
+from gossip.wrapping.position.passes import END
 
 
 class LiveLoop(Loop):

@@ -6,14 +6,14 @@ import math
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from gossip.clocks.live._meeting import EPOCH
+from gossip.clocks.live.meeting import EPOCH
 from gossip.devices import host_as_default
 from gossip.wrapping._epochs.catch_up import COLLECTIVE, POLL, CatchUp, Ending
 from gossip.wrapping._epochs.loop import Loop
-from gossip.wrapping._position.passes import END, has_exact_length
 from gossip.wrapping.base import get_manager
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.lockstep_manager import LockstepManager
+from gossip.wrapping.position.passes import END, has_exact_length
 
 FEW_BATCHES = 8  # with at most this many left, the save on SIGTERM may wait for the end of the epoch
 EMPTY_STEPS = (

@@ -11,8 +11,8 @@ from torch import nn
 import experiments
 import gossip
 from experiments._words import ALIASES, UNCLEAR_KEYWORDS
+from experiments.api.keywords import expand_short_keys, translate_keywords
 from experiments.config.composition.hints import _list_options, suggest_option
-from experiments.config.keywords import expand_short_keys, translate_keywords
 from experiments.config.options import compose_config
 from experiments.config.validation.schema import CONF, KEYS, NESTED_GROUPS
 from experiments.run_config import GROUPS

@@ -9,8 +9,8 @@ import experiments
 from experiments.config.options import make_config
 from experiments.record import records
 from experiments.train import run
-from gossip._utils.once import forget_warnings
 from gossip.state._trials import Finding
+from gossip.utils.once import forget_warnings
 
 pytestmark = pytest.mark.integration
 
@@ -86,7 +86,7 @@ def test_a_resumed_run_keeps_the_optimizer_of_its_checkpoint(options, on_rows, t
     options = (*options, "optimizer=mine.py:Clipping")
     with monkeypatch.context() as patch:
         if on_rows:  # as releases before 0.14.0 did
-            patch.setattr("gossip.state._by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
+            patch.setattr("gossip.state.by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
         train(tmp_path / "half", *options, "rounds=2", "checkpoint_every=2")
     forget_warnings()
     train(tmp_path / "rest", *options, "rounds=4", resume=str(tmp_path / "half"))
@@ -97,7 +97,7 @@ def test_a_resumed_run_keeps_the_optimizer_of_its_checkpoint(options, on_rows, t
 def test_workers_keep_their_own_optimizers_if_the_trial_now_finds_nothing(tmp_path, monkeypatch):
     whole = train(tmp_path / "whole", "optimizer=mine.py:Clipping", "rounds=4")
     train(tmp_path / "half", "optimizer=mine.py:Clipping", "rounds=2", "checkpoint_every=2")
-    monkeypatch.setattr("gossip.state._by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
+    monkeypatch.setattr("gossip.state.by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
     assert torch.equal(
         train(tmp_path / "rest", "optimizer=mine.py:Clipping", "rounds=4", resume=str(tmp_path / "half")), whole
     )

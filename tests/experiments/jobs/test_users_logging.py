@@ -14,7 +14,7 @@ from experiments.data.tasks.quadratic import quadratic
 from experiments.record import records, tracking
 from experiments.record.diagnostics.notes import NoteLog
 from experiments.record.diagnostics.warning_capture import keep_warnings
-from gossip._utils.once import warn_once
+from gossip.utils.once import warn_once
 
 
 @contextlib.contextmanager

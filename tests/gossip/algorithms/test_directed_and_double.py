@@ -9,9 +9,9 @@ import gossip
 import graphs
 from experiments.config.options import make_config
 from experiments.runners.trainer import build, train
-from gossip._utils.once import forget_warnings
 from gossip.faults import Cut, Drop, Faults, Kill
 from gossip.testing import check_algorithm
+from gossip.utils.once import forget_warnings
 from tests.support.placed import Problem, sgd
 from tests.support.wrapped_threads import wrapped_in_threads
 

@@ -8,7 +8,7 @@ import torch
 import gossip
 import graphs
 from gossip import SCAFFOLD, DFedProx, FedAvg, FedProx
-from gossip._utils.once import forget_warnings
+from gossip.utils.once import forget_warnings
 from tests.support.wrapped_threads import wrapped_in_threads
 
 N, K, LR = 4, 5, 0.1

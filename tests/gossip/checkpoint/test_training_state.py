@@ -17,7 +17,7 @@ import gossip
 import graphs
 from experiments import export as export_command
 from gossip.checkpoint.average import average_modules
-from gossip.wrapping._model.changes import compute_checksum
+from gossip.wrapping.model.changes import compute_checksum
 from tests.support import launch, values
 from tests.support.wrapped_threads import wrapped_in_threads
 

@@ -8,7 +8,7 @@ import torch
 
 import gossip
 import graphs
-from gossip.clocks._kept_gradient import protect_gradient
+from gossip.clocks.kept_gradient import protect_gradient
 
 State = namedtuple("State", "x last older opt")
 COST = gossip.Cost(gossip.work.Constant(0.01))

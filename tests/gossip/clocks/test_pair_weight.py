@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 import gossip
 import graphs
-from gossip.clocks._simulated_live.network import EndsNetwork
+from gossip.clocks.simulated_live.network import EndsNetwork
 from tests.support import PATIENCE, simulated_live
 from tests.support.live_threads import chat_in_step, together
 
@@ -29,7 +29,7 @@ ALGORITHMS = {
 # Modules read the weight when they are imported, so it is planted in a new interpreter, as an edit of its file would be.
 PLANT = f"""
 import sys, types
-sys.modules["gossip.network._pair_weight"] = types.SimpleNamespace(PAIR_WEIGHT={WEIGHT})
+sys.modules["gossip.network.pair_weight"] = types.SimpleNamespace(PAIR_WEIGHT={WEIGHT})
 from {__name__} import print_weights
 print_weights(int(sys.argv[2]), sys.argv[1])
 """

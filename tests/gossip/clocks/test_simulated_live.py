@@ -12,8 +12,8 @@ import torch
 
 import gossip
 import graphs
-from gossip.clocks._simulated_live.ending import price_ending, run_final_rounds
-from gossip.clocks.live import _rules
+from gossip.clocks.live import rules
+from gossip.clocks.simulated_live.ending import price_ending, run_final_rounds
 from gossip.faults import Cut, Drop, Kill, Pause
 from gossip.work import Constant
 from tests.support import until
@@ -66,9 +66,9 @@ def simulate(algorithm, graph, rounds, task=gradient, x0=START, **options):
 
 def count_as_large(monkeypatch, size):
     """From this size on, messages need a handshake and are answered in turn."""
-    monkeypatch.setattr(_rules, "SMALL", size)
-    monkeypatch.setattr(_rules, "FRAME_BYTES", size)
-    monkeypatch.setattr(_rules, "EAGER_BYTES", size)
+    monkeypatch.setattr(rules, "SMALL", size)
+    monkeypatch.setattr(rules, "FRAME_BYTES", size)
+    monkeypatch.setattr(rules, "EAGER_BYTES", size)
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
@@ -139,7 +139,7 @@ def test_hub_with_slow_card_matches_a_plain_loop():
             snapshots[i] = x[i]
             if i not in asked:
                 choices[i] += 1
-                samples = _rules.draw_choices(0, 0, choices[i], torch.tensor([i]))[0]
+                samples = rules.draw_choices(0, 0, choices[i], torch.tensor([i]))[0]
                 j = 0 if i else 1 + int(samples[1] * (n - 1))
                 asked[i] = j, send(now, i, j)
         elif asked.get(i, (None,))[0] == sender:

@@ -10,7 +10,7 @@ import torch
 import experiments
 import gossip
 import graphs
-from gossip.clocks._gradient_watch import CHANGES_INPUT, IGNORES_WORKERS
+from gossip.clocks.gradient_watch import CHANGES_INPUT, IGNORES_WORKERS
 from gossip.testing import check_algorithm
 from tests.support import slow_unless
 from tests.support.replay import make_task

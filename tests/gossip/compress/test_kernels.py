@@ -13,7 +13,6 @@ import torch
 import gossip
 import graphs
 from gossip import rng
-from gossip._utils import native
 from gossip.algorithms.local_updates.sparseloco import mean_over_senders
 from gossip.compress import rounding
 from gossip.compress.all_reduce import CompressedAverage, QuantizedAverage
@@ -23,6 +22,7 @@ from gossip.compress.difference import compress_difference
 from gossip.network.payload import Update
 from gossip.state.optimizer import LocalOptimizer
 from gossip.state.outer_step import add_change, step_outer
+from gossip.utils import native
 from tests.support import launch, values
 
 pytestmark = pytest.mark.skipif(native.compiler() is None, reason="no C++ compiler: neither g++ nor clang++")

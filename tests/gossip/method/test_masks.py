@@ -12,13 +12,13 @@ from torch import nn
 import gossip
 import graphs
 from gossip import attacks
-from gossip._utils.once import forget_warnings
 from gossip.faults import Drop, Kill
 from gossip.network.message import HEADER
 from gossip.network.payload import NotFinite
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
 from gossip.testing.threads import in_threads
+from gossip.utils.once import forget_warnings
 from tests.support import launch, values
 from tests.support.accelerator import assert_equal, launch_on_accelerator
 from tests.support.python_runs import fit

@@ -9,9 +9,9 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
 import graphs
-from gossip._utils.caveat import Caveat
-from gossip._utils.once import forget_warnings
 from gossip.faults import Drop, Kill
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import forget_warnings
 from tests.support import methods
 from tests.support.replay import needs_compiler
 from tests.support.wrapped_threads import wrapped_in_threads

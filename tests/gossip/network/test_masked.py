@@ -7,7 +7,7 @@ import gossip
 import graphs
 from gossip import Network
 from gossip.compress.compressor import compress
-from gossip.network._masked import Masked
+from gossip.network.masked import Masked
 from gossip.network.staging import SlotBuffers
 from gossip.testing.compressor_laws import keys
 from gossip.testing.probes import row_bytes

@@ -17,9 +17,9 @@ from torch.nn import functional
 
 from gossip import rng
 from gossip.oracle import gradients, replica
-from gossip.oracle._audit import comparison
-from gossip.oracle._audit.comparison import Comparison
-from gossip.oracle._audit.verdict import judge
+from gossip.oracle.audit import comparison
+from gossip.oracle.audit.comparison import Comparison
+from gossip.oracle.audit.verdict import judge
 from gossip.testing import LawViolation, check_model
 from tests.support.audited_layers import Annealed, Masked, Noisy, X, Y, build
 
@@ -218,7 +218,7 @@ def test_endless_pass_only_skips_the_audit(monkeypatch):
             time.sleep(0.01)
         pytest.fail("the pass was not interrupted")
 
-    monkeypatch.setattr("gossip.oracle._audit.verdict._SECONDS", 0.1)
+    monkeypatch.setattr("gossip.oracle.audit.verdict._SECONDS", 0.1)
     model = build(nn.ReLU)
     before = random.getstate()
     verdict = judge(lambda: Comparison(model, search, (X, Y), torch.float32), False)

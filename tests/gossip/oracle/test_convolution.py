@@ -16,13 +16,13 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.flop_counter import FlopCounterMode
 
 import gossip
-from gossip._utils.native import OptionalLibrary
-from gossip.oracle import _convolution
-from gossip.oracle._convolution import convolve, convolve_and_pool
-from gossip.oracle._inference import load
+from gossip.oracle import convolution
 from gossip.oracle._interception import is_intercepted
 from gossip.oracle._pooling import FastPooling
+from gossip.oracle.convolution import convolve, convolve_and_pool
 from gossip.oracle.criteria import Observer
+from gossip.oracle.inference import load
+from gossip.utils.native import OptionalLibrary
 from tests import support
 from tests.support.small_cnns import Handmade, Small, sequential
 
@@ -80,12 +80,12 @@ def test_random_layers_have_the_values_and_strides_of_torch(convolutions):
 def test_the_builds_for_avx2_and_avx512_give_the_same_bits(monkeypatch):
     """The test above checks this processor's build. Without AVX-512, plain C++ stands in for its instructions."""
     emulated = "-D__AVX512F__", f"-I{Path(support.__file__).with_name('sixteen_lanes')}", "-O1"
-    options = () if _convolution._PROCESSOR == "AVX512" else emulated
-    other = OptionalLibrary(_convolution.LIBRARY.source, options, **_convolution.LIBRARY._functions)
+    options = () if convolution._PROCESSOR == "AVX512" else emulated
+    other = OptionalLibrary(convolution.LIBRARY.source, options, **convolution.LIBRARY._functions)
     assert other.load() is not None
     layers = [draw_layer(seed) for seed in range(40)]
     expected = [run_both(*layer) for layer in layers]
-    monkeypatch.setattr(_convolution, "LIBRARY", other)
+    monkeypatch.setattr(convolution, "LIBRARY", other)
     assert_equal([run_both(*layer) for layer in layers], expected)
 
 

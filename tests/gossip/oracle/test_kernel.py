@@ -11,10 +11,10 @@ from torch import nn
 from torch.nn import functional as F
 
 from gossip import Layout, Oracle
-from gossip._utils import native
 from gossip.oracle import dense, kernel
 from gossip.oracle.compiled import compiler
 from gossip.oracle.dense import squared_error
+from gossip.utils import native
 
 needs_compiler = pytest.mark.skipif(compiler() is None, reason="no C++ compiler: neither g++ nor clang++")
 M, B = 7, 13

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 import gossip
-from gossip._replay import variables
-from gossip._replay.checks import NotRepeatable
+from gossip.replay import variables
+from gossip.replay.checks import NotRepeatable
 from tests.support.replay import DECLINED, RING, SGD, D, N, needs_compiler
 
 pytestmark = needs_compiler

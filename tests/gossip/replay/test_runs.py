@@ -16,10 +16,10 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 import gossip
 import graphs
 from gossip import checkpoint
-from gossip._replay import choice, loop
-from gossip._utils import native
+from gossip.replay import choice, loop
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
+from gossip.utils import native
 from tests.support import slow_unless
 from tests.support.replay import (
     DECLINED,

@@ -7,9 +7,9 @@ import torch
 import gossip
 import graphs
 from gossip import work
-from gossip._replay import choice
 from gossip.cost._many_rounds import Kind, time_rounds
 from gossip.cost.timeline import Sent, Timeline
+from gossip.replay import choice
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
 from tests.support import slow_unless

@@ -10,11 +10,11 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR, St
 
 import gossip
 import graphs
-from gossip._utils.once import forget_warnings
-from gossip.state._by_parameter import list_by_parameter, step_by_parameter
-from gossip.state._options import as_factory
+from gossip.state.by_parameter import list_by_parameter, step_by_parameter
 from gossip.state.decay import WithoutDecay
+from gossip.state.options import as_factory
 from gossip.state.row_optimizers import RowOptimizers
+from gossip.utils.once import forget_warnings
 
 N = 3
 

@@ -13,9 +13,9 @@ import gossip
 import graphs
 from experiments._migrations.optimizer_revision import read_optimizer_revisions
 from experiments.record import records
-from gossip._utils.once import forget_warnings
-from gossip.state._by_parameter import step_by_parameter
+from gossip.state.by_parameter import step_by_parameter
 from gossip.state.decay import WithoutDecay
+from gossip.utils.once import forget_warnings
 
 COSINE = partial(CosineAnnealingLR, T_max=8, eta_min=0.001)
 
@@ -135,7 +135,7 @@ def test_a_resumed_run_decays_as_it_began(is_former, tmp_path, monkeypatch):
     run = partial(experiments.run, nn.Linear(4, 4), data, data, folder=tmp_path, **options)
     with monkeypatch.context() as patch:
         if is_former:
-            patch.setattr("gossip.state._by_parameter.decays_otherwise", lambda _: False)
+            patch.setattr("gossip.state.by_parameter.decays_otherwise", lambda _: False)
         first, whole = run(rounds=2, checkpoint_every=2), run(rounds=4)
     resumed = run(rounds=4, resume=str(first.folder))
     assert torch.equal(resumed.models, whole.models)

@@ -10,8 +10,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import experiments
 import gossip
-from gossip._utils.once import forget_warnings
 from gossip.state.by_shape import ByShape
+from gossip.utils.once import forget_warnings
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 DATA = X, X[:, :2].argmax(1)

@@ -11,7 +11,7 @@ from torch.optim import lr_scheduler
 import gossip
 import graphs
 from gossip import LocalOptimizer
-from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping.model.model_row import ModelRow
 
 partial = functools.partial
 M, D, STEPS = 3, 7, 6

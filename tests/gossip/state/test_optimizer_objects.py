@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from torch import nn, optim
 
-from gossip.state._options import as_factory
+from gossip.state.options import as_factory
 
 
 class WithAttribute(optim.SGD):

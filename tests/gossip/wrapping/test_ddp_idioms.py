@@ -81,7 +81,7 @@ def resume_live(rank, size, store):
         until(lambda: optimizer.worker_state().leaves["x"][0, 0] != model.weight[0, 0])
     transport.barrier()
     weights, state = copy.deepcopy(model.state_dict()), optimizer.state_dict()
-    with mock.patch("gossip.wrapping._model.model_row.ModelRow.warn_once") as warn:
+    with mock.patch("gossip.wrapping.model.model_row.ModelRow.warn_once") as warn:
         optimizer.load_state_dict(state)
         optimizer.finish()
         model, optimizer = start()

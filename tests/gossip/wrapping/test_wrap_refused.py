@@ -9,7 +9,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.optim import SGD, Adam, SparseAdam
 
 import gossip
-from gossip.wrapping._model.row_state import tensors_outside_row
+from gossip.wrapping.model.row_state import tensors_outside_row
 from tests.support.single_worker import ONE, net, trained
 from tests.support.single_worker import alone as alone  # a fixture
 

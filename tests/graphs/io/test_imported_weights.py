@@ -15,10 +15,10 @@ import gossip
 import graphs
 from experiments.config.options import make_config
 from experiments.runners.building import build
-from gossip.run._imported_weights import make_run_schedule
+from gossip.run.imported_weights import make_run_schedule
 from graphs import delimited
 from graphs.__main__ import main
-from graphs.mixing._balance import balance_sums, measure_sums
+from graphs.mixing.balance import balance_sums, measure_sums
 from tests.support import launch, values
 
 DIRECTED = graphs.from_edges([(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2), (3, 1)], directed=True)

@@ -16,7 +16,8 @@ import torch
 
 import experiments
 import gossip
-from experiments import _sweep_jobs, doctor, train
+from experiments import doctor, train
+from experiments.api import sweep_jobs
 from experiments.jobs import parcel
 from experiments.record import records
 from experiments.runners.devices import devices_of, reserve_gpus
@@ -142,7 +143,7 @@ class OnFirstGpu:
 def runs_job(rank, size, store, kind, receives_gpu_data):
     os.environ["LOCAL_RANK"] = "1"
     if receives_gpu_data:
-        _sweep_jobs._receive(parcel.pack(OnFirstGpu(kind))[0], kind)
+        sweep_jobs._receive(parcel.pack(OnFirstGpu(kind))[0], kind)
     data = torch.randn(16, 2), torch.arange(16) % 2
     options = {"n": 2, "rounds": 1, "audit": False, "folder": None, "progress": False}
     return experiments.run(torch.nn.Linear(2, 2), data, data, device=kind, **options).models.device.index

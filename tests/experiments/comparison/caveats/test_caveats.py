@@ -14,7 +14,7 @@ from experiments.comparison.tables.table import best
 from experiments.record import records, writing
 from experiments.record.diagnostics.notes import Note
 from experiments.record.provenance.search_origin import Search, read_search
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from tests.support.comparisons import config
 
 ACCURACY = "eval/average/accuracy"

@@ -9,7 +9,7 @@ import pytest
 
 from experiments.config.cli.command_line import format_error
 from experiments.data.files.array_cache import kept
-from gossip._utils.cache_folder import keep
+from gossip.utils.cache_folder import keep
 
 
 def test_only_the_owner_may_read_cached_arrays(tmp_path, monkeypatch):

@@ -18,7 +18,7 @@ from experiments.data.tasks.digits import digits
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
 from experiments.record import records
-from gossip.oracle._audit import comparison, verdict
+from gossip.oracle.audit import comparison, verdict
 from graphs.pyg import import_pyg
 from tests.support.audited_layers import Annealed, Logging, Masked, X, Y, build
 from tests.support.command import here  # noqa: F401

@@ -15,7 +15,7 @@ from experiments.config.options import make_config
 from experiments.data.models.graph_models import gcn
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
-from gossip.state._contributors import Contributors
+from gossip.state.contributors import Contributors
 
 SGD = partial(torch.optim.SGD, lr=0.5)
 COUNTS = (3, 0, 1)

@@ -11,8 +11,8 @@ import experiments
 from experiments import train
 from experiments.data.supervised import pixels
 from experiments.data.supervised.blocks import Footprint, Sizing
-from gossip._utils import native
-from gossip.oracle import _convolution, looped
+from gossip.oracle import convolution, looped
+from gossip.utils import native
 from tests.support import configs
 from tests.support.short_runs import rows
 from tests.support.small_cnns import Handmade, Small, sequential
@@ -51,7 +51,7 @@ def test_the_training_has_the_bits_that_it_has_with_evaluations_in_torch(model, 
     models, scores = run(model, "fast", method, "batch=64")  # a batch that the kernel would take
     assert convolutions
     convolutions.clear()
-    monkeypatch.setattr(_convolution, "INPUTS", 0)
+    monkeypatch.setattr(convolution, "INPUTS", 0)
     monkeypatch.setattr(looped.Looped, "_catches_pooling", False)
     expected_models, expected_scores = run(model, "plain", method, "batch=64")
     assert not convolutions
@@ -100,7 +100,7 @@ def test_a_models_scores_depend_neither_on_the_threads_nor_on_the_other_models(m
 def test_a_missing_compiler_causes_no_warning(monkeypatch, tmp_path, caplog):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(native, "compiler", lambda: None)
-    for module in (_convolution, pixels):
+    for module in (convolution, pixels):
         library = copy.copy(module.LIBRARY)
         vars(library).pop("_library", None)
         monkeypatch.setattr(module, "LIBRARY", library)
@@ -108,7 +108,7 @@ def test_a_missing_compiler_causes_no_warning(monkeypatch, tmp_path, caplog):
     task = make_task(Handmade)
     assert task.evaluate(task.initial()[None])["loss"].isfinite()
     assert pixels.LIBRARY.load() is None  # a larger block of uint8 images asks for it
-    assert _convolution.LIBRARY.load() is None
+    assert convolution.LIBRARY.load() is None
     assert "is not compiled" not in caplog.text
 
 
@@ -123,4 +123,4 @@ def test_only_a_small_narrow_cnn_gets_larger_blocks():
 
 def test_only_a_plain_convolution_with_few_channels_is_narrow():
     layers = nn.Conv2d(3, 8, 3), nn.Conv2d(16, 8, 3), nn.Conv2d(3, 8, 3, 2), nn.Conv1d(3, 8, 3)
-    assert list(map(_convolution.is_narrow, layers)) == [True, False, False, False]
+    assert list(map(convolution.is_narrow, layers)) == [True, False, False, False]

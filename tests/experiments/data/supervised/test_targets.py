@@ -17,7 +17,7 @@ from experiments.data.supervised.intake import labels_of
 from experiments.data.tasks import own
 from experiments.record import records
 from experiments.record.provenance.data_traits import get_traits, read_traits
-from gossip._utils.once import forget_warnings
+from gossip.utils.once import forget_warnings
 from tests.support.problem_forms import BINARY, ONE_HOT, Net, X, Y, logistic, of_probabilities, soft_entropy
 
 SMALL = {"n": 4, "rounds": 2, "progress": False}

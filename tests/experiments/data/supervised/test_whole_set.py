@@ -17,7 +17,7 @@ from experiments.data.supervised import defaults, evaluation
 from experiments.data.supervised.held_out import hold_out
 from experiments.data.tasks import own
 from experiments.record.provenance.data_traits import get_traits, read_traits
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 from tests.support import slow_unless
 from tests.support.pairwise import cover
 

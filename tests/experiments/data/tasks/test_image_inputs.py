@@ -9,7 +9,7 @@ from experiments.data import models
 from experiments.data.supervised.samples import Samples
 from experiments.data.tasks import own
 from experiments.data.tasks.images import images
-from gossip._utils.once import forget_warnings
+from gossip.utils.once import forget_warnings
 
 Y = torch.arange(8) % 2
 

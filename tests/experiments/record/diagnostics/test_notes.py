@@ -10,7 +10,7 @@ import pytest
 from experiments.record import records, writing
 from experiments.record.diagnostics.notes import Note, NoteLog
 from experiments.record.diagnostics.warning_capture import Caught, keep_warnings, listen
-from gossip._utils.caveat import Caveat
+from gossip.utils.caveat import Caveat
 
 
 def test_notes_are_read_back(tmp_path):

@@ -16,7 +16,7 @@ import wandb
 from experiments.comparison import wandb_workspace
 from experiments.comparison.comparison import compare
 from experiments.record import tracking, workers, writing
-from gossip._utils.once import forget_warnings
+from gossip.utils.once import forget_warnings
 from tests.support import PATIENCE, until
 from tests.support.wandb_runs import parsed
 from tests.support.wandb_settings import CONFINED

@@ -8,7 +8,7 @@ import gossip
 from experiments.runners.processes import launch
 from experiments.runners.processes.failures import Failure, find_divergence
 from experiments.runners.processes.replies import Reply
-from gossip.network.transports._timeouts import TimeoutReason
+from gossip.network.transports.timeouts import TimeoutReason
 
 LOST = Failure.from_error(gossip.PeerError("gone"))
 LATE = Failure.from_error(gossip.PeerError(TimeoutReason("late")))

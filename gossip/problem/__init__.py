@@ -1,0 +1,268 @@
+"""`Problem`: a task that is given by one worker's loss as a formula."""
+
+import copy
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from numbers import Real
+from types import MethodType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip import rng
+from gossip.algorithm import Algorithm
+from gossip.problem.arguments import as_counts, as_starts, as_vector, check_metrics
+from gossip.problem.formulas import USE_SAMPLES, Formula, Formulas, Indices, as_result
+from gossip.problem.objective import Objective
+from gossip.utils.caveat import Caveat
+from gossip.utils.once import warn_once
+from gossip.utils.recording import is_recording
+from graphs import Incompatible
+from graphs.numbers import whole
+
+log = logging.getLogger("gossip")
+_WATCHED_STEPS = 3  # in which the global generators are compared
+_DRAWS = Caveat(
+    "The problem's loss or gradient draws random numbers from a global generator. They do not follow the run's seed, and they "
+    f"may enter the metrics too. {USE_SAMPLES}",
+    "the loss draws random numbers that do not follow the seed",
+)
+
+
+class _DrawWatch:
+    """Counts the watched steps. Compiled rounds would refuse a subclass of `Problem` that counts in its own attribute."""
+
+    _steps = 0
+
+    def is_due(self) -> bool:
+        self._steps += 1
+        return self._steps <= _WATCHED_STEPS
+
+
+class Problem:
+    """The task of minimizing f(x) = (1/n) Σᵢ fᵢ(x), where worker i knows only fᵢ(x) = `loss(x, i)`.
+
+    It runs in `gossip.simulate`, in `experiments.run`, and in the command as `task=FILE.py:NAME`.
+
+    Args:
+        loss: (x, i) → one number, for a tensor x (d,) and an int i. Autograd differentiates it, so it must compute its result
+            from x by torch's operators. With None, as for a game or for consensus, a run records only `metrics` and
+            `distance`, its `train/loss` is NaN, and it has gradients only from `gradient`. Mixing keeps the average, so compare
+            and tune consensus by `eval/mean/distance`.
+        n: the number of workers.
+        x0: the start (d,) of all workers or (n, d) of each, as a tensor, an array or a list. So (n,) is one common vector, and a
+            number for each worker needs (n, 1). Every x has its dtype and device. Integers and lists get torch's default
+            dtype; errors below 1e-6 need float64. `init="independent"` adds standard normal noise to a common start. Rows
+            hold even with `init="common"`, but a method with one common model, such as all-reduce, starts at their mean.
+        gradient: (x, i) → a tensor or an array (d,), in place of autograd. Both functions may then use NumPy, by `x.numpy()`.
+            It is not checked against `loss`, so for a saddle point, negate the part that ascends. Then compare and tune by
+            `distance` or `gradient_norm`, as the loss can fall while the run diverges.
+        optimum: a minimizer x* (d,) of f.
+        metrics: {name: function of x (d,) → one number}.
+        noise: σ. A step adds N(0, σ² I) to the gradient. It depends only on the run's seed, the worker and the step. Without
+            `loss` and `gradient`, it has no effect.
+        vectorize: call each function once for all workers, under `torch.vmap`, which is faster for many workers. Then i is a
+            tensor, which can index tensors but not lists, and `torch.where` must replace `if`. A set or a dict never finds it,
+            so `i in {0, 1}` is false.
+        samples: the number m of samples of every worker, or one number for each. `loss` and `gradient` then take (x, i, j), where
+            the tensor j indexes worker i's own samples, from 0. They return a loss (len(j),) or a gradient (len(j), d) for each
+            sample, and fᵢ is the mean. Evaluations pass all samples. Workers count equally in f, whatever their m.
+        batch: the length of j in a step, or None for all samples. The indices are drawn uniformly with replacement, so `batch=m`
+            is not the full gradient. They depend only on the run's seed, the worker and the step.
+
+    `loss` and `gradient` must not draw random numbers: use `samples` or `noise`. Draws from a global generator get a warning.
+    Those from a generator of your own get none, but one seed then gives different results. In a `Method`, all calls of `run.grad`
+    in a step share one batch, and so do `start` and the first step.
+
+    `experiments.run` records `loss` f(x) and `gradient_norm` ‖∇f(x)‖ without noise, and your `metrics`. With `optimum`, it also
+    records `distance` ‖x − x*‖ and `suboptimality` f(x) − f(x*). None of them includes the optimizer's weight decay or a method's
+    `l1`. The workers' models are evaluated together under `torch.vmap`, so `loss` and `gradient` must not keep x. If they use
+    NumPy, `item` or an `if` on x, an evaluation calls them n² times instead. If that is slow, run with `evaluate_workers=False`.
+
+    For a family of problems, give `experiments.run` or `sweep` a function that makes one, such as `make(kappa, n, seed)`. It gets
+    the run's `n` and `seed`, and options such as `over={"task.kappa": [1, 10]}`. Draw its data from a generator of your own with
+    that seed: the global generators follow it in Python, but under `task=FILE.py:NAME` they always have the seed 0. `compare`
+    does not rank rows whose problems differ at the start, or in an argument other than `n`, `seed`, `batch`, `batch_size`,
+    `noise`, `vectorize`, `dtype` and `device`. In Python, the function's code and global values count too. If each method has
+    its own batch, pass `by=["algorithm", "task.batch"]`, as the rows are ranked only if their labels show that.
+    `columns="task.kappa"` ranks within each problem, and `tuned="task.kappa"` only picks the easiest.
+
+    >>> import gossip, graphs
+    >>> b = [0.0, 1.0, 2.0, 5.0]
+    >>> problem = Problem(lambda x, i: (x - b[i]).square().sum() / 2, n=4, x0=[0.0], optimum=[2.0])
+    >>> *_, last = gossip.simulate(problem, gossip.ExactDiffusion(), graphs.ring(4), rounds=200, every=200)
+    >>> last.x.round(decimals=3).flatten().tolist()
+    [2.0, 2.0, 2.0, 2.0]
+    >>> problem.evaluate(torch.zeros(1, 1))["suboptimality"].item()
+    2.0
+
+    Here each of two workers has three samples, and draws two of them in a step:
+
+    >>> points = torch.tensor([[0.0, 1.0, 2.0], [3.0, 4.0, 5.0]])
+    >>> sampled = Problem(lambda x, i, j: (x - points[i, j]).square() / 2, n=2, x0=[0.0], samples=3, batch=2)
+    >>> sampled.evaluate(torch.zeros(1, 1))["gradient_norm"].item()
+    2.5
+    """
+
+    # Pickles of earlier releases lack these attributes.
+    _sample_counts: Tensor | None = None
+    _batch: int | None = None
+    _worker_starts: Tensor | None = None
+    _draw_watch = _DrawWatch()
+    _measured_objective: Objective | None = None
+
+    def __init__(
+        self,
+        loss: Formula | None,
+        n: int,
+        x0: Any,
+        *,
+        gradient: Formula | None = None,
+        optimum: Any = None,
+        metrics: Mapping[str, Callable[[Tensor], Any]] | None = None,
+        noise: float = 0.0,
+        vectorize: bool = False,
+        samples: int | Sequence[int] | None = None,
+        batch: int | None = 1,
+    ) -> None:
+        if not (loss is None or callable(loss)):
+            raise TypeError(f"loss must be a function of (x, i), got {type(loss).__name__}")
+        if not (gradient is None or callable(gradient)):
+            raise TypeError(f"gradient must be a function of (x, i) or None, got {type(gradient).__name__}")
+        if not (isinstance(noise, Real | Tensor) and 0 <= float(noise) < math.inf):
+            raise ValueError(f"noise must be a finite standard deviation of at least 0, got {noise!r}")
+        if vectorize not in (True, False):
+            raise ValueError(f"vectorize must be True or False, got {vectorize!r}")
+        self.n = whole("n", n, 1)
+        self._loss = loss
+        self._gradient = gradient
+        self._x0, self._worker_starts = as_starts(x0, self.n)
+        self._optimum = None if optimum is None else as_vector("optimum", optimum, like=self._x0)
+        self._metrics = check_metrics({} if metrics is None else metrics, optimum is not None)
+        self._noise = float(noise)
+        self._vectorize = bool(vectorize)
+        self._seed = 0
+        self._draw_watch = _DrawWatch()
+        if samples is not None:
+            self._sample_counts = as_counts(samples, self.n, must_be_equal=self._vectorize)
+            self._batch = None if batch is None else whole("batch", batch, 1)
+            self.size = int(self._sample_counts.sum())
+            self.batch_size = self._batch or (self.size / self.n if self.size % self.n else self.size // self.n)
+        elif batch not in (1, None):
+            raise ValueError("batch needs samples=, the number of each worker's samples, and a loss of (x, i, j)")
+
+    def initial(self) -> Tensor:
+        """Return a copy of x0, or the mean of its rows."""
+        return self._x0.clone()
+
+    def draw_initial(self, seed: int) -> Tensor:
+        """Return x0 plus standard normal noise drawn with `seed`, for `init="independent"`."""
+        start = self.initial()
+        return start + rng.normal(rng.key(seed, "start")[None], len(start))[0].to(start)
+
+    def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
+        """Return the noisy gradients (m, d), and with a loss the losses (m,), of these workers at their models x (m, d)."""
+        if self._loss is None and self._gradient is None:
+            raise Incompatible(
+                "This Problem has no loss, so run.grad, run.loss and the built-in methods need loss= or gradient=."
+            )
+        is_watched = not is_recording() and self._draw_watch.is_due()
+        with _warning_of_draws(self, x.device) if is_watched else nullcontext():
+            g, losses = self._differentiate_batches(x, torch.as_tensor(workers), step)
+        if self._noise:
+            noise = rng.normal(rng.key(self._seed, "noise", workers, step), g.shape[1], g.dtype)
+            g = g.add(noise.to(g.device), alpha=self._noise)
+        return g if self._loss is None else (g, losses)
+
+    def evaluate(self, x: Tensor) -> dict[str, Tensor]:
+        """Return each metric (k,) of the models x (k, d)."""
+        optimum = None if self._optimum is None else self._optimum.to(x)
+        found = {} if optimum is None else {"distance": (x - optimum).norm(dim=1)}
+        if self._loss is not None:
+            measured = self._get_measured_objective().measure(x, optimum)
+            if optimum is not None:  # first, as `compare` shows the first metric
+                found = {"suboptimality": measured["suboptimality"]} | found
+            found |= measured
+        for name, metric in self._metrics.items():
+            values = [as_result(f"The metric {name!r}", metric(model.clone()), model, ()) for model in x]
+            found[name] = torch.stack(values).detach()
+        return found
+
+    def _make_formulas(self) -> Formulas:
+        return Formulas(self._loss, self._gradient, self._vectorize)
+
+    def _get_measured_objective(self) -> Objective:
+        if self._measured_objective is None:
+            indices = self._list_samples(torch.arange(self.n, device="cpu"))
+            self._measured_objective = Objective(self._make_formulas(), self.n, indices)
+        return self._measured_objective
+
+    def _with_full_gradients(self) -> "Problem | None":
+        """Return a copy without noise and minibatches, unless a subclass makes its own gradients."""
+        if getattr(self.gradient, "__func__", None) is not Problem.gradient:
+            return None
+        full = copy.copy(self)
+        full._noise = 0.0
+        if self._sample_counts is not None:
+            full._batch = None
+        return full
+
+    def _select_samples(self, workers: Tensor, step: int | Tensor) -> Indices:
+        """Return the j of each worker in this step."""
+        if self._sample_counts is None or self._batch is None:
+            return self._list_samples(workers)
+        keys = rng.key(self._seed, "batch", workers, step)
+        return rng.integers(keys, self._batch, self._sample_counts[workers]).to(self._x0.device)
+
+    def _list_samples(self, workers: Tensor) -> Indices:
+        """Return a j with all samples for each worker."""
+        if self._sample_counts is None:
+            return None
+        counts = self._sample_counts.tolist()
+        if len(set(counts)) == 1:
+            return torch.arange(counts[0], device=self._x0.device).expand(len(workers), -1)
+        return [torch.arange(counts[i], device=self._x0.device) for i in workers.tolist()]
+
+    def _differentiate_batches(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
+        """Return the gradients (m, d) without noise, and the losses (m,), on the batches of a step."""
+        if not len(x):
+            return torch.zeros_like(x), x.new_zeros(0)
+        if is_recording() and len(x) == 1 < self.n and not self._vectorize:
+            # One compiled event serves all workers, so it cannot turn its worker into an int.
+            g, losses = self._differentiate_batches(x[0].expand(self.n, -1), torch.arange(self.n, device="cpu"), step)
+            return g[workers], losses[workers]
+        return self._make_formulas().differentiate(x, workers, self._select_samples(workers, step))
+
+
+@contextmanager
+def _warning_of_draws(problem: Problem, device: torch.device) -> Iterator[None]:
+    def read_generators() -> tuple[Any, ...]:
+        return rng.host_generators(), [state.numpy().tobytes() for state in rng.get_torch_state(device)]
+
+    before = read_generators()
+    yield
+    if read_generators() != before:
+        warn_once(log, _DRAWS, about=problem)
+
+
+def get_worker_starts(task: Any, algorithm: Algorithm | None = None) -> Tensor | None:
+    """Return the x0 (n, d) of a `Problem` that has a start for each worker, unless the algorithm keeps one common model."""
+    if algorithm is not None and (algorithm.averages_all or algorithm.averages_gradients):
+        return None
+    starts = getattr(task, "_worker_starts", None)  # a wrapper forwards it
+    return starts if isinstance(starts, Tensor) else None
+
+
+def _with_seed(task: Any, seed: int) -> Any:
+    """Return a run's copy of a `Problem`, or of its method `gradient`, whose draws follow the seed. Keep any other task."""
+    if isinstance(task, MethodType) and isinstance(task.__self__, Problem):
+        return MethodType(task.__func__, _with_seed(task.__self__, seed))
+    if isinstance(task, Problem):
+        task = copy.copy(task)
+        task._seed = seed
+        task._draw_watch = _DrawWatch()
+        task._measured_objective = None
+    return task

@@ -1,0 +1,177 @@
+"""What a `Method` reads of its task besides the gradient of a batch: the batch itself, the model, and a worker's whole data."""
+
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+
+from gossip.accumulation import _with_full_gradients, _without_accumulation, batches_per_step
+from gossip.devices import CPU
+from gossip.method_hooks import count_samples
+from gossip.oracle.attention import restrict_attention
+from gossip.oracle.buffers import buffers_of
+from gossip.oracle.calls import Batch, arguments, cloned, logits, mapped, signature, tensors
+from gossip.oracle.modes import has_custom_switch
+from gossip.oracle.paths import explain_attention_mask
+from gossip.oracle.replica import Buffers, Replica
+from gossip.run._gradient_count import GradientCount
+from graphs import Incompatible
+
+
+class WorkerData:
+    """A run's task, as the method `name` sees it. Nothing is built until the method asks for it.
+
+    Args:
+        count: the run's, or None in a trial.
+    """
+
+    def __init__(self, name: str, task: Any, count: GradientCount | None = None) -> None:
+        self.name = name
+        self.task = task
+        self.count = count
+
+    @cached_property
+    def sampled_problem(self) -> Any:
+        """The task if it is a `Problem` with `samples`, or else None."""
+        task = _without_accumulation(self.task)
+        return task if hasattr(type(task), "_select_samples") and task._sample_counts is not None else None
+
+    @cached_property
+    def counts(self) -> Tensor | None:
+        """The number (n,) of each worker's samples, if the task has split a data set."""
+        if self.sampled_problem is not None:  # not in `count_samples`, by which FedAvg would minimize another mean
+            return self.task._sample_counts.double()
+        counts = count_samples(self.task)
+        return None if counts is None else torch.tensor(counts, dtype=torch.float64, device=CPU)
+
+    @cached_property
+    def full(self) -> Any:
+        """A task whose gradients are those on all data."""
+        if (full := _with_full_gradients(self.task)) is None:
+            raise Incompatible(
+                f"{self.name} uses full=True, which needs a gossip.Problem or a data set that the run has split. It works "
+                "neither with a stream or token files nor with a task that makes its own gradients or batches."
+            )
+        return full
+
+    def count_batches(self, ids: Tensor) -> Tensor:
+        """Return the time (m,) of a pass over all data of these workers, in batches."""
+        if self.counts is None or getattr(_without_accumulation(self.task), "_batch", None) is None:
+            return torch.ones(len(ids), dtype=torch.float64, device=CPU) / batches_per_step(self.task)
+        return self.counts[ids] / self.task.batch_size
+
+    @cached_property
+    def oracle(self) -> Any:
+        if not (hasattr(self.task, "oracle") and hasattr(self.task, "each_batch")):
+            raise Incompatible(
+                f"{self.name} uses run.batch or run.outputs, but the task has no torch model with batches of samples, as digits "
+                "or a model and data in experiments.run have. A Problem has run.batch if it is given samples=."
+            )
+        return self.task.oracle
+
+    @cached_property
+    def evaluating(self) -> nn.Module:
+        if has_custom_switch(self.oracle.model):
+            raise Incompatible(f"{self.name} calls run.outputs, which cannot run a model that overrides train or eval.")
+        replica = Replica(self.oracle.model, training=False)
+        for p in replica.parameters:  # a model that reads one through a closure or a list must fail, and not use these
+            p.data = p.new_empty(0)
+        return replica.module
+
+    def call(self, x: Tensor, buffers: Buffers, inputs: Any) -> Any:
+        """Run one model x (d,). `Layout.views` reads the offset of x in memory, which a transform hides."""
+        layout = self.oracle.layout
+        state = dict(buffers)
+        pieces = x.to(layout.device, layout.dtype).split(layout.sizes)
+        for name, piece, shape, strides in zip(layout.names, pieces, layout.shapes, layout.strides):
+            axes = sorted(range(len(shape)), key=lambda axis: -strides[axis])  # as in the channels-last format
+            state[name] = piece.reshape([shape[axis] for axis in axes]).movedim(list(range(len(axes))), axes)
+        try:
+            with restrict_attention(x.device):
+                return logits(functional_call(self.evaluating, state, *arguments(cloned(inputs))))
+        except RuntimeError as error:
+            if reason := explain_attention_mask(error, inputs):
+                raise Incompatible(
+                    f"{self.name} calls run.outputs, which runs under torch.vmap, but {reason}, as in mask[:, None, None] > 0."
+                ) from error
+            raise Incompatible(
+                f"{self.name} calls run.outputs, and the model fails. It needs inputs like those of run.batch, and must run "
+                f"under torch.vmap and read its parameters as attributes of its layers. The error was: {error}"
+            ) from error
+
+    def make_placeholder(self, ids: Tensor) -> "StepData":
+        """Return the first batches of these workers, for a trial, which may have more workers than the task."""
+        return StepData(self, ids % getattr(self.task, "n", 1), 0)
+
+
+class StepData:
+    """The data of the workers `ids` (m,) in one local step, which the run's count has just begun.
+
+    Args:
+        on_full: is told of each call of `full` in place of that count, with its `is_gradient`.
+    """
+
+    def __init__(
+        self, data: WorkerData, ids: Tensor, step: int | Tensor, on_full: Callable[[bool], None] | None = None
+    ) -> None:
+        self._on_full = on_full
+        self._data = data
+        self._ids = ids
+        self._step = step
+        self._counted = None if data.count is None else data.count.latest
+
+    def stack_batches(self) -> Batch | Tensor:
+        """Return copies of the inputs (m, b, …) and targets, or the indices (m, b) of a `Problem`."""
+        if (problem := self._data.sampled_problem) is not None:
+            count = batches_per_step(self._data.task)
+            parts: list[Any] = [problem._select_samples(self._ids, count * self._step + k) for k in range(count)]
+            if isinstance(parts[0], list):
+                raise Incompatible(
+                    f"{self._data.name} reads run.batch, which needs equal sizes. Give the Problem a batch."
+                )
+            return torch.cat(parts, 1)
+        _ = self._data.oracle  # it refuses other tasks
+        batches = self._data.task.each_batch(self._ids, self._step)
+        if len(set(map(signature, batches))) > 1:
+            raise Incompatible(
+                f"{self._data.name} reads run.batch, which needs tensors of equal shapes at all workers, so set a batch size, "
+                "and pad sequences to one length."
+            )
+        return _stack(batches)
+
+    def stack_buffers(self) -> Buffers:
+        """Return copies (m, …) of the workers' buffers. Call it outside of transforms, as it also builds the model."""
+        _ = self._data.evaluating
+        each = self._data.oracle.buffers.of(self._ids)
+        return _stack([{name: b for name, b in own.items() if isinstance(b, Tensor)} for own in each])
+
+    def outputs(self, x: Tensor, buffers: Buffers, inputs: Any, differentiated: int) -> Any:
+        """Return one worker's outputs under `torch.vmap`. Its inputs count as gradients this many times."""
+        data = self._data
+        if data.count is None:  # a trial has no gradients, and may use a shorter model
+            x = (0 * x.sum()).expand(data.oracle.layout.d)
+        outputs = data.call(x, buffers, inputs)
+        if data.count is not None:
+            data.count.add_outputs(self._ids, differentiated * len(tensors(inputs)[0]) / data.task.batch_size)
+        return outputs
+
+    def full(self, x: Tensor, is_gradient: bool) -> tuple[Tensor, Tensor]:
+        """Return the gradients (m, d) and losses (m,) on all data, for the rows x (m, d)."""
+        data = self._data
+        with buffers_of(data.full).by_row(buffers_of(data.task).of(range(data.task.n))):
+            result = data.full.gradient(x.clone(), self._ids, 0)
+        if isinstance(result, Tensor) and not is_gradient:
+            raise Incompatible(f"{data.name} calls run.loss, but the Problem has no loss.")
+        g, losses = (result, x.new_zeros(len(x))) if isinstance(result, Tensor) else result
+        if self._on_full is not None:
+            self._on_full(is_gradient)
+        elif data.count is not None and self._counted is not None:
+            data.count.add_full(self._counted, self._ids, data.count_batches(self._ids), is_gradient)
+        return g, losses.to(x, copy=True)
+
+
+def _stack(each: list[Any]) -> Any:
+    return mapped(lambda *parts: torch.stack(parts), *each)
