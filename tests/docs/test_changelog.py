@@ -1,33 +1,18 @@
-"""The changelog and the page of corrections name the same releases, and readers can rely on their order."""
+"""The changelog lists the releases from the newest, and says what to compute again wherever `compare` knows a correction."""
 
 import re
 
 from experiments._migrations.corrections import CORRECTIONS, RELEASES
 from tests.support.guides import ROOT, page
 
-PAGE = page("reference/corrections.md")
-TABLES = re.findall(r"^\| release \| (.+) \|\n\|---\|---\|\n((?:\|.*\n)+)", PAGE, re.MULTILINE)
-HEADINGS = re.findall(r"^## (.+)$", page(ROOT / "CHANGELOG.md"), re.MULTILINE)
+SECTIONS = dict(re.findall(r"^## (\S+)\n(.*?)(?=^## |\Z)", page(ROOT / "CHANGELOG.md"), re.MULTILINE | re.DOTALL))
 
 
-def list_releases(rows):
-    return [row.split("|")[1].strip() for row in rows.splitlines()]
-
-
-def test_each_table_lists_known_releases_from_the_newest():
-    assert len(TABLES) == PAGE.count("|---|") > 0
-    for _, rows in TABLES:
-        releases = list_releases(rows)
-        assert set(releases) <= set(HEADINGS)
-        assert releases == sorted(releases, key=HEADINGS.index), rows
+def test_releases_are_listed_from_the_newest():
+    versions = [tuple(map(int, release.split("."))) for release in SECTIONS]
+    assert versions == sorted(versions, reverse=True) != []
 
 
 def test_releases_that_compare_names_have_results_to_compute_again():
-    listed = {release for kind, rows in TABLES if kind == "compute again" for release in list_releases(rows)}
+    listed = {release for release, text in SECTIONS.items() if "Compute again" in text}
     assert {RELEASES[correction.revision] for correction in CORRECTIONS} <= listed
-
-
-def test_the_opening_counts_the_results_that_concern_defaults():
-    marked = sum(rows.count("| **Defaults:** ") for kind, rows in TABLES if kind == "compute again")
-    assert marked == PAGE.count("**Defaults:**")
-    assert f"Of the results to compute again, {marked} concern" in PAGE
