@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.support.guides import README, page, parse
 
-NEEDS_NETWORK = re.compile(r"^pip install|^make |^wandb sync| wandb:")
+NEEDS_NETWORK = re.compile(r"^pip install|^make ")
 SECONDS = 1800  # for one command
 PROGRESS = r"(rounds|sweep): +\d+% \d+/\d+ \[.*\]"
 SETUP = [r"(setup|all jobs): (digits|your data|problem)[,;] .*", r"in [\w ,.=:]+: [\w ,.=()\[\]…]+"]
@@ -34,7 +34,6 @@ EXPECTED = {
     "train -m": [r"sweep: \d+ jobs, .* at a time", *SETUP, r"sweep: \d+ done; records: \S+"],
     "task=mine.py": [r"data: problem", r"model: a vector of 5 parameters .*"],
     "-m algorithm=mine.py": [r"note: the jobs run one after the other, because they run your code .*"],
-    ",3.2": [r"warning: the averaged model ended at chance.*\(jobs? with( [^;]*optimizer.lr=3.2[^;]*;?)+\)"],
     "compare": [
         *TABLE,
         "averaged model",
@@ -42,7 +41,6 @@ EXPECTED = {
         r"\* the cheapest, or .*",
         r"note: eval/average/accuracy: .*",
     ],
-    "tuned=": [r"note: (each setting has its best|all rows: the result is optimistic|fewer than 5 seeds).*"],
     "graphs compare": [r"ring +torus +exponential"],
     "example.py": [PROGRESS, r"0\.9\d*", *TABLE, "of the workers", "mean ± standard error", r"eval/mean/accuracy: .*"],
 }
@@ -78,7 +76,7 @@ def run(command, folder):
 
 
 def find_stray_lines(command, printed):
-    """Return the lines that are neither the command's usual output nor a warning that the README explains."""
+    """Return the lines that are not the command's usual output."""
     patterns = [pattern for word, lines in EXPECTED.items() if word in command for pattern in lines]
     lines = filter(None, map(str.strip, printed.splitlines()))
     return [line for line in lines if not any(re.fullmatch(pattern, line) for pattern in patterns)]

@@ -1,4 +1,4 @@
-"""The README's commands give good models and no warnings, except at a grid's too high rates. Its results are true."""
+"""The README's commands, and the tuning to which it links, give good models and no warnings. Their results are true."""
 
 import re
 import sys
@@ -16,7 +16,9 @@ from tests.support.shown import check_records
 BLOCKS = [block for block in parse(page(README)) if block.language == "bash" and not block.directive]
 SCRIPTS = [list(commands.invocations(block.code)) for block in BLOCKS]
 SCRIPTS = [script for script in SCRIPTS if any(module == "experiments.train" for module, _ in script)]
-SWEEP, TUNING = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
+FIRST, SWEEP = SCRIPTS
+GUIDE = page("how-to/compare.md")
+(TUNING,) = (list(commands.invocations(code)) for code in blocks(GUIDE, "bash") if "tuned=" in code)
 SUMMARY, TABLE, GRAPHS, _ = blocks(page(README), "text")  # test_pages.py checks the last one
 
 
@@ -26,29 +28,14 @@ def run(script, folder, monkeypatch, *more):
         if module == "experiments.train":
             monkeypatch.setattr(sys, "argv", ["train", *arguments, "track=off", "progress=false", *more])
             train.cli()
-        elif module == "experiments.compare" and not arguments[0].startswith("wandb:"):
+        elif module == "experiments.compare":
             assert compare.main(arguments) == 0
 
 
-def is_repetition(script):
-    """Whether a script only sweeps over recipes that an earlier one has swept over."""
-
-    def recipes(script):
-        words = [word for _, words in script if "-m" in words for word in words]
-        return {name for word in words if word.startswith("recipe=") for name in word[7:].split(",")}
-
-    return any(set() < recipes(script) <= recipes(earlier) for earlier in SCRIPTS[: SCRIPTS.index(script)])
-
-
 @pytest.mark.parametrize("all_seeds", [False, slow_unless(False, True)])
-@pytest.mark.parametrize(
-    "script",
-    [slow_unless(not is_repetition(script), script) for script in SCRIPTS[1:] if script is not SWEEP],
-    ids=lambda script: " ".join(script[0][1]),
-)
-def test_the_commands_give_good_models(script, all_seeds, tmp_path, monkeypatch, capsys):
-    rates = ["optimizer.lr=0.4,0.8"] if script is TUNING else []  # its grid goes on to rates that are too high
-    run(script, tmp_path, monkeypatch, *rates, *() if all_seeds else ("seed=0",))
+def test_the_tuning_of_the_guide_gives_good_models(all_seeds, tmp_path, monkeypatch, capsys):
+    rates = "optimizer.lr=0.4,0.8"  # its grid goes on to rates that are too high
+    run(TUNING, tmp_path, monkeypatch, rates, *() if all_seeds else ("seed=0",))
     assert check_records(tmp_path)
     assert "warning" not in "".join(capsys.readouterr())
 
@@ -57,7 +44,7 @@ def test_the_commands_give_good_models(script, all_seeds, tmp_path, monkeypatch,
 def test_the_best_rates_lie_inside_the_grid(tmp_path, monkeypatch, capsys):
     run(TUNING, tmp_path, monkeypatch, "evaluate_every=300")
     best = dict(re.findall(r"^(a?dpsgd) .* ([\d.]+)$", capsys.readouterr().out, re.MULTILINE))
-    assert "D-PSGD does best at {dpsgd}, and AD-PSGD at {adpsgd}.".format(**best) in page(README)
+    assert "D-PSGD does best at {dpsgd}, and AD-PSGD at {adpsgd}.".format(**best) in GUIDE
     (grid,) = (word for word in TUNING[0][1] if word.startswith("optimizer.lr="))
     assert set(best.values()) <= set(grid.split(",")[1:-1])
 
@@ -77,7 +64,7 @@ def find_stale_lines(shown, printed):
 
 
 def test_the_first_command_prints_the_summary(tmp_path, monkeypatch, capsys):
-    run(SCRIPTS[0], tmp_path, monkeypatch)
+    run(FIRST, tmp_path, monkeypatch)
     assert check_records(tmp_path) == 1
     printed = "".join(capsys.readouterr())
     assert "warning" not in printed
