@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 CHILDREN = {
     "how-to/choose-an-algorithm": "how-to/compression how-to/planning how-to/privacy",
     "how-to/asynchronous": "how-to/simulated-time how-to/faults how-to/attacks",
-    "how-to/sweeps": "how-to/protocol",
+    "how-to/sweeps": "how-to/protocol how-to/compile",
     "how-to/compare": "how-to/tracking",
     "tutorials/spectral": "how-to/analyze-a-graph how-to/pytorch-geometric",
     "how-to/training-loop": "how-to/port-ddp how-to/checkpoints how-to/frameworks reference/process-state",
@@ -30,6 +30,7 @@ CHILDREN = {
 }
 REDIRECTS = {
     "tutorials/own-model": "tutorials/own-data.html#your-own-model-in-a-notebook",
+    "tutorials/first-simulation": "tutorials/formula-to-figure.html",
     "results/large-models": "results/performance.html",
     "results/planner": "how-to/planning.html#accuracy-of-the-planner",
     "results/papers": "how-to/protocol.html",

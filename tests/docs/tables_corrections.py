@@ -1,6 +1,6 @@
 """The table of docs/reference/corrections.md, from the corrections that `compare` knows."""
 
-from experiments.record.provenance.corrections import CORRECTIONS, RELEASES
+from experiments._migrations.corrections import CORRECTIONS, RELEASES
 from tests.tables import table
 
 
