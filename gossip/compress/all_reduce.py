@@ -12,19 +12,25 @@ from torch import Tensor
 from torch.nn import functional
 
 from gossip import rng
-from gossip.compress.coding import quantize
 from gossip.compress.coding.codes import Codes
 from gossip.compress.coding.wide import WideCodes
 from gossip.compress.compressor import compress, memory_of
-from gossip.compress.difference import QUANTIZERS
+from gossip.compress.linf import LInf
+from gossip.compress.nearest import NearestRounding
 from gossip.compress.pieces import Layer, join, slice_layer
+from gossip.compress.qsgd import QSGD
 from gossip.compress.rounding import mean_of_all, places, segment_rows, take
+from gossip.compress.sign import Sign
+from gossip.compress.stochastic import StochasticRounding
 from gossip.network.block import CACHED
 from gossip.network.message import row_bits, spec
 from gossip.network.network import Network
 from gossip.network.payload import Dense, NotFinite, Payload, refuse_in
 from gossip.state import tree
 from gossip.state.memory import split_for_cache
+
+# These compressors have no memory, and return `Codes` or `WideCodes`. Their subclasses might not.
+QUANTIZERS = Sign, NearestRounding, QSGD, LInf, StochasticRounding
 
 # Up to this many elements in one segment of all local workers, the overhead of a decoding call exceeds its work.
 FEW_NUMBERS = 1 << 14
@@ -349,7 +355,7 @@ def _add(q: Payload, into: Tensor, weight: float) -> None:
     """
     if not into.is_cpu:
         q.add_to(into, weight)
-    elif not (isinstance(q, Codes) and quantize.add(into, [(q, None, weight)])):
+    else:
         into.add_(q.dense(), alpha=weight)
 
 

@@ -48,10 +48,10 @@ class LInf(CompressorHints):
         """The number of levels on either side of zero, s = 2^(b−1) − 1."""
         return 2 ** (self.bits - 1) - 1
 
-    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
-        """Compress each row of x (m, d), or of x − minus; `key` (m,) is required."""
+    def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
+        """Compress each row of x (m, d); `key` (m,) is required."""
         x = checked_rows(x)
-        return quantised(x, checked_key(key, x, "LInf"), self.levels, math.inf, self.bucket, minus=minus)
+        return quantised(x, checked_key(key, x, "LInf"), self.levels, math.inf, self.bucket)
 
     @property
     def gamma(self) -> float:

@@ -46,9 +46,9 @@ class NearestRounding(CompressorHints):
             )
         check_bucket(self.bucket)
 
-    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Blocks:
-        """Compress each row of x (m, d), or of x − minus."""
-        return round_blocks(checked_rows(x), self.bucket, self.bits, _WIDTHS[self.bits], minus)
+    def __call__(self, x: Tensor, key: Tensor | None = None) -> Blocks:
+        """Compress each row of x (m, d)."""
+        return round_blocks(checked_rows(x), self.bucket, self.bits, _WIDTHS[self.bits])
 
     gamma = 1.0
 

@@ -7,7 +7,6 @@ import torch
 from torch import Tensor
 
 from gossip.compress._hints import CompressorHints
-from gossip.compress.coding import quantize
 from gossip.compress.coding.codes import Codes, Form, checked_key, random_codes
 from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_back, working_dtype
 from gossip.compress.coding.tiles import buckets, check_bucket, tiles
@@ -43,8 +42,8 @@ class StochasticRounding(CompressorHints):
             raise ValueError(f"bits must be an integer from 1 to 8, got {self.bits!r}")
         check_bucket(self.bucket)
 
-    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
-        """Compress each row of x (m, d), or of x − minus; `key` (m,) is required."""
+    def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
+        """Compress each row of x (m, d); `key` (m,) is required."""
         x = checked_rows(x)
         key = checked_key(key, x, "StochasticRounding")
         d = x.shape[1]
@@ -53,11 +52,7 @@ class StochasticRounding(CompressorHints):
         count = 2 ** int(self.bits)  # 2^k
         form = Form(d, count, 0, bucket=bucket, dtype=x.dtype)
         spacing = (1 + 4 * torch.finfo(dtype).eps) / (count - 1)  # 1 / (2^k − 1), with a margin for rounding errors
-        if parts := quantize.encode(x, minus, form, quantize.Rule.RANGE, spacing, key):
-            return Codes(*parts, form)
-
-        # The same in torch, if the kernel has not done it
-        x, extremes, exponent = in_range(x if minus is None else x - minus, partial(_extremes, bucket=bucket))
+        x, extremes, exponent = in_range(x, partial(_extremes, bucket=bucket))
         high = extremes[:, : buckets(d, bucket)]  # h
         low = -extremes[:, buckets(d, bucket) :]  # l
         unit = ((high - low) * spacing).to(dtype)  # Δ = (h − l) / (2^k − 1)

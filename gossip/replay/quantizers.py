@@ -33,28 +33,20 @@ class Decoded(Payload):
         return self.x.clone()
 
 
-def _sign(self: Sign, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Decoded:
-    y = x if minus is None else x - minus
-    scale, size = _measure_buckets(y, self.bucket, lambda part: part.abs().mean(1, keepdim=True))
-    return Decoded(torch.where(y >= 0, scale, -scale), code_bytes(2, y.shape[1]) + size)
+def _sign(self: Sign, x: Tensor, key: Tensor | None = None) -> Decoded:
+    scale, size = _measure_buckets(x, self.bucket, lambda part: part.abs().mean(1, keepdim=True))
+    return Decoded(torch.where(x >= 0, scale, -scale), code_bytes(2, x.shape[1]) + size)
 
 
 def _quantised(
-    x: Tensor,
-    key: Tensor,
-    levels: int,
-    p: float,
-    bucket: int | None = None,
-    shrink: float = 1.0,
-    minus: Tensor | None = None,
+    x: Tensor, key: Tensor, levels: int, p: float, bucket: int | None = None, shrink: float = 1.0
 ) -> Decoded:
-    y = x if minus is None else x - minus
-    d = y.shape[1]
+    d = x.shape[1]
     levels = int(levels)
-    precision = torch.finfo(y.dtype)
+    precision = torch.finfo(x.dtype)
     spacing = (1 + 4 * precision.eps) / levels
-    unit, size = _measure_buckets(y, bucket, lambda part: torch.linalg.vector_norm(part, p, 1, keepdim=True) * spacing)
-    shifted = y * unit.reciprocal().masked_fill_(unit < precision.tiny, 0) + (levels + 0.5)
+    unit, size = _measure_buckets(x, bucket, lambda part: torch.linalg.vector_norm(part, p, 1, keepdim=True) * spacing)
+    shifted = x * unit.reciprocal().masked_fill_(unit < precision.tiny, 0) + (levels + 0.5)
     codes = shifted.add_(_dither(key, d), alpha=2.0**-16).floor_()
     base = 2 * levels + 1 if levels > 1 or (bucket or d) >= d else 4
     return Decoded((codes - levels) * (unit / shrink), code_bytes(base, d) + size)

@@ -1,42 +1,36 @@
-"""Rounding to the nearest of a few levels, with a scale for each bucket. `quantize.cpp` does the same for float32 on a CPU."""
+"""Rounding to the nearest of a few levels, with a scale for each bucket."""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.compress.coding import quantize
 from gossip.compress.coding.codes import Codes, Form
 from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_back, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
 from gossip.compress.coding.tiles import Buffers, Tile, buckets, cached, empty_rows, is_long, tile_height, tile_width
-from gossip.network.payload import Update
 
 
-def round_blocks(
-    x: Tensor, bucket: int | None, bits: int = 1, width: float = 2.0, minus: Tensor | None = None
-) -> Blocks:
-    """Round the rows x (m, d), or x − minus, to the nearest of the 2^bits levels ±Δ/2, ±3Δ/2, ….
+def round_blocks(x: Tensor, bucket: int | None, bits: int = 1, width: float = 2.0) -> Blocks:
+    """Round the rows x (m, d) to the nearest of the 2^bits levels ±Δ/2, ±3Δ/2, ….
 
     In a bucket of mean magnitude μ, Δ = min(`width` · ‖x‖₂² / ‖x‖₁, 2 μ). With one bit it is always 2 μ.
     """
     base = 2 ** operator.index(bits)  # converts NumPy's integers to int
     form = Form(x.shape[1], base, base - 1, 2, bucket, x.dtype)
     packed = []
-    if parts := quantize.encode(x, minus, form, quantize.Rule.NEAREST, width):
-        return Blocks(*parts, form)
 
     def measure(y: Tensor) -> Tensor:
         codes, spans = _encode(y, form, width)
         packed[:] = [codes]
         return spans
 
-    _, scale, exponent = in_range(x if minus is None else x - minus, measure)
+    _, scale, exponent = in_range(x, measure)
     # Turn each bucket's span into the scale Δ/2 of the levels ±1, ±3, …. The last bucket may be shorter.
     size = max(1, min(form.d, bucket or form.d))
     full, rest = divmod(form.d, size)
@@ -128,9 +122,6 @@ class Blocks(Codes):
 
     def like(self, parts: tuple[Tensor, ...]) -> Blocks:
         return Blocks(parts[0], parts[1], None, self.form)
-
-    def _add_compiled(self, into: Tensor, terms: Sequence[quantize.Term], updates: Sequence[Update] = ()) -> bool:
-        return quantize.add(into, terms, updates, weight_first=True)
 
     def _adds_levels(self) -> bool:
         return True

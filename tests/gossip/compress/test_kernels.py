@@ -16,7 +16,7 @@ from gossip import rng
 from gossip.algorithms.local_updates.sparseloco import mean_over_senders
 from gossip.compress import rounding
 from gossip.compress.all_reduce import CompressedAverage, QuantizedAverage
-from gossip.compress.coding import index, quantize, sparse_kernel
+from gossip.compress.coding import index, sparse_kernel
 from gossip.compress.coding.sparse import Sparse
 from gossip.compress.difference import compress_difference
 from gossip.network.payload import Update
@@ -93,51 +93,22 @@ def threads(count):
         torch.set_num_threads(before)
 
 
-@pytest.mark.parametrize("compressor", QUANTIZERS, ids=repr)
-def test_kernel_encoding_and_decoding_match_torch_fallback(compressor):
-    for m, d in SHAPES:
-        x, start = rows(m, d), rows(m, d, seed=1)
-        compiled, plain = both(lambda: compressor(x, keys(m)))  # noqa: B023
-        for found, expected in zip(compiled.parts(), plain.parts(), strict=True):
-            assert_alike(found, expected)
-        assert_same_bits(*both(compiled.dense))
-        sums = start.clone(), start.clone()
-        compiled.add_to(sums[0], 0.3)
-        with without_kernels():
-            compiled.add_to(sums[1], 0.3)
-        assert_alike(*sums)
-
-
 def test_the_kernel_runs_unless_it_is_switched_off():
     x = rows(2, 300)
-    form = gossip.Sign(bucket=8)(x).form
-    compiled, plain = both(lambda: quantize.encode(x, None, form, quantize.Rule.NEAREST, 2.0))
+    compiled, plain = both(lambda: sparse_kernel.select_largest(x, 5))
     assert compiled is not None
     assert plain is None
 
 
-@pytest.mark.integration
-def test_kernel_without_avx_gives_identical_messages(monkeypatch):
-    x = rows(2, 1007)
-    expected = [compressor(x, keys(2)) for compressor in QUANTIZERS]
-    decoded = [q.dense() for q in expected]
-    monkeypatch.setattr(native, "EXACT", (*native.EXACT, "-O1", "-U__AVX2__"))
-    load_again(quantize, monkeypatch)
-    for compressor, q, dense in zip(QUANTIZERS, expected, decoded):
-        for found, part in zip(compressor(x, keys(2)).parts(), q.parts()):
-            assert_same_bits(found, part)
-        assert_same_bits(q.dense(), dense)
-
-
 @pytest.mark.parametrize("compressor", QUANTIZERS[2::3], ids=repr)
 @pytest.mark.parametrize("size", [0.0, 1e-42, 1e-25, 1e-11, 1e19, 1e34])
-def test_kernel_matches_torch_fallback_at_extreme_magnitudes(compressor, size):
+def test_messages_are_finite_at_extreme_magnitudes(compressor, size):
     x = rows(3, 700)
     x[1] *= size
     x[2, :300] *= min(size, 1)
-    compiled, plain = both(lambda: compressor(x, keys(3)).dense())
-    assert compiled.isfinite().all()
-    assert_alike(compiled, plain)
+    decoded = compressor(x, keys(3)).dense()
+    assert decoded.isfinite().all()
+    assert torch.equal(decoded[0], compressor(rows(3, 700), keys(3)).dense()[0])
 
 
 @pytest.mark.parametrize("compressor", QUANTIZERS[2::3], ids=repr)
@@ -154,7 +125,7 @@ def test_nonfinite_model_raises_without_changing_public_copies(compressor, bad, 
 
 
 @pytest.mark.parametrize("compressor", QUANTIZERS[::2], ids=repr)
-def test_multithreaded_fused_difference_matches_unfused_compression(compressor):
+def test_difference_with_several_threads_matches_compression_with_one(compressor):
     x, hat = rows(3, 70_001), rows(3, 70_001, seed=1)
     nets = [gossip.Network(graphs.as_schedule(graphs.ring(3))) for _ in range(2)]
     with threads(3):
@@ -195,14 +166,6 @@ def test_messages_are_summed_and_applied_in_one_call(compressor, graph):
     assert x._version > version  # so autograd notices the write
 
 
-def test_kernel_declines_mismatched_shapes_and_strides():
-    q = gossip.NearestRounding(4)(rows(2, 600))
-    for parts in ((q.packed[:, :-1], q.scale), (q.packed, q.scale[:, :-1]), (q.packed[:1], q.scale[:1])):
-        assert not quantize.add(torch.zeros(2, 600), [(q.like(parts), None, 1.0)])
-    for into in (torch.zeros(2, 599), torch.zeros(600, 2).T, torch.zeros(600).expand(2, -1)):
-        assert not quantize.add(into, [(q, None, 1.0)])
-
-
 @pytest.mark.integration
 def test_changed_header_triggers_recompilation(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
@@ -216,13 +179,13 @@ def test_changed_header_triggers_recompilation(monkeypatch, tmp_path):
 def test_without_a_compiler_the_torch_code_runs(monkeypatch, tmp_path, caplog):
     caplog.set_level(logging.INFO, "gossip.native")
     x = rows(2, 600)
-    expected = gossip.NearestRounding(3)(x).dense()
+    expected = gossip.TopK(0.05)(x).dense()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CXX", raising=False)
-    load_again(quantize, monkeypatch)
-    assert_alike(gossip.NearestRounding(3)(x).dense(), expected)
-    assert "quantize.cpp is not compiled, so slower torch code runs" in caplog.text
+    load_again(sparse_kernel, monkeypatch)
+    assert_alike(gossip.TopK(0.05)(x).dense(), expected)
+    assert "sparse_kernel.cpp is not compiled, so slower torch code runs" in caplog.text
 
 
 @pytest.mark.parametrize(("d", "k"), [(2, 1), (33, 32), (100, 7), (4096, 128), (4000, 1), (16383, 3000)])

@@ -40,7 +40,7 @@ def test_rounding_is_unbiased_where_float32_has_few_bits_for_the_fraction():
 
 def test_rescaled_difference_is_the_unbiased_one_divided_by_one_plus_omega():
     x = X.double()
-    rescaled = gossip.QSGD(128, rescaled=True)(x, keys(4), minus=x.flip(0)).dense()
+    rescaled = gossip.QSGD(128, rescaled=True)(x - x.flip(0), keys(4)).dense()
     torch.testing.assert_close(rescaled * (1 + 83 / 256**2), gossip.QSGD(128)(x - x.flip(0), keys(4)).dense())
 
 
