@@ -15,7 +15,6 @@ import graphs
 from experiments import compare
 from experiments.record import records
 from experiments.runners import trainer
-from experiments.studies import where_gossip_wins
 from experiments.train import run
 from gossip import Cost, Links, Sent, Timeline
 from gossip.cost import compute as work
@@ -475,41 +474,10 @@ def test_cost_average_selects_ring_or_server_timing(tmp_path):
         assert last["simulated"] == pytest.approx(rounds * (0.01 + seconds), rel=1e-6)
 
 
-# -- studies -------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("study", "n"), [("where_gossip_wins", 16), ("arpanet_1969", 4), ("geant_2012", 37)])
-def test_study_configs_build(study, n):
-    setup = trainer.build(configs.config(f"study={study}", "recipe=choco_sign"))
-    assert setup.schedule.n == n
-    if setup.cost is not None:
-        far = max(setup.topology.lengths.tolist()) / 2e5
-        assert gossip.seconds_per_round(setup.cost, setup.topology, 0.0) == pytest.approx(0.01 + far, rel=1e-6)
-
-
-@pytest.mark.slow
-def test_where_gossip_wins_study_builds_figure_and_table(tmp_path, monkeypatch):
-    monkeypatch.setattr(where_gossip_wins, "TARGET", 0.05)
-    few = ("n=4", "rounds=4", "evaluate_every=1", "track=off", "progress=false", "task.model.hidden=[8]")
-    for k, more in enumerate(
-        (("recipe=dpsgd",), ("recipe=dpsgd", "schedule=one_peer_exponential"), ("recipe=allreduce",))
-    ):
-        run(configs.config("study=where_gossip_wins", *few, *more), tmp_path / str(k))
-    needs, n = where_gossip_wins.read_needs(tmp_path)
-    bytes = 4 * (64 * 8 + 8 + 80 + 10)
-    assert (n, needs["D-PSGD, one-peer"].bytes) == (4, bytes)
-    assert all(0 <= need.rounds <= 4 for need in needs.values())
-    latency, rate = where_gossip_wins.LATENCIES[30], where_gossip_wins.RATES[40]
-    cost = Cost(work.Constant(where_gossip_wins.WORK), Links(latency, nic=rate))
-    for name, graph in (("D-PSGD, ring", graphs.ring(4)), ("D-PSGD, one-peer", graphs.one_peer_exponential(4))):
-        seconds = where_gossip_wins.time_round(name, needs[name].bytes, n, latency, rate)
-        assert seconds == pytest.approx(gossip.seconds_per_round(cost, graph, bytes), rel=1e-9)
-    needs = {name: need._replace(rounds=max(need.rounds, 1.0)) for name, need in needs.items()}
-    assert len(where_gossip_wins.figure(needs, n).axes) == 5  # four maps and their scale
-    assert "WAN" in where_gossip_wins.table(needs, n)
-    monkeypatch.setattr(where_gossip_wins, "TARGET", 1.1)
-    with pytest.raises(ValueError, match="did not reach .* Increase rounds"):
-        where_gossip_wins.read_needs(tmp_path)
+def test_fibre_takes_the_time_of_light_on_the_longest_link():
+    setup = trainer.build(configs.config("topology=geant", "n=37", "cost=fibre", "recipe=choco_sign"))
+    far = max(setup.topology.lengths.tolist()) / 2e5
+    assert gossip.seconds_per_round(setup.cost, setup.topology, 0.0) == pytest.approx(0.01 + far, rel=1e-6)
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["lockstep", "asynchronous"])

@@ -1,6 +1,6 @@
 """The simulated results of the README and the manual, each with the code that computes it anew.
 
-The scores that studies store have rows too, because their commands print them beside new results.
+The scores that the benchmark stores have rows too, because its command prints them beside new results.
 `.ci/run` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
 """
 
@@ -13,7 +13,6 @@ from statistics import fmean
 from typing import NamedTuple
 
 import pytest
-import torch
 
 import gossip
 from experiments.config.options import make_config
@@ -21,11 +20,9 @@ from experiments.jobs import job
 from experiments.record import records
 from experiments.studies import (
     SEEDS,
-    all_algorithms,
     attacks,
     compression_choice,
     planning_slowdown,
-    ranking,
     topologies,
     worker_killed,
 )
@@ -33,11 +30,8 @@ from experiments.studies.benchmark import lead
 from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import load_results
 from experiments.studies.benchmark.running import list_shared_options
-from experiments.studies.frontier import measuring, scores
-from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
 from experiments.studies.published import beer, choco
 from experiments.studies.published.claim import checked
-from experiments.tuning.halving import words
 from tests.results.tables import printed_row
 from tests.results.training import last_row
 
@@ -173,41 +167,7 @@ def of_fashion():
         yield Row("planning", "Accuracy of the planner", label, partial(slowdown, *case), True, "fashion")
 
 
-# -- stored scores -----------------------------------------------------------------------------------------------------
-
-
-def in_ranking(score):
-    torch.set_num_threads(1)
-    method = all_algorithms.Method(score.algorithm, score.graph, "digits")
-    found = method.score(score.budget, score.options)
-    # A method that has not converged is on a steep part of its curve.
-    tolerance = {"abs": 1.0 if score.mean() > 90 else 4.0, "nan_ok": True}
-    return {"workers": (found.mean(), tolerance), "gradients": (found.mean("gradients"), EXACT | {"nan_ok": True})}
-
-
-def in_frontier(benchmark, entry, score, network):
-    """The first seed of an entry."""
-    options = [*measuring.options_of(entry, score.split, ()), *words(score.tuned), *benchmark.networks[network]]
-    row = last_row(" ".join([*options, f"seed={seeds_of(score.split)[0]}"]))
-    quality = row[f"eval/average/{benchmark.metric}"]
-    average = (100 * quality, {"abs": 1.5}) if benchmark.metric == "accuracy" else (quality, {"abs": 0.03})
-    return {"average": average, "seconds": (row["simulated"], EXACT)}
-
-
-def of_stored_scores():
-    for score in ranking.load("digits"):
-        stored = partial(dict, workers=score.mean(), gradients=score.mean("gradients"))
-        label = f"{score.algorithm}, {score.graph}, {score.budget}"
-        quick = label in ("Choco, ring, bytes", "DiLoCo, none, gradients")
-        yield Row("all_algorithms", "digits", label, partial(in_ranking, score), quick, stored=stored)
-    quick = {("skewed", "adpsgd"), ("even", "diloco"), ("roles", "diloco")}
-    for benchmark in BENCHMARKS.values():
-        for score in scores.load_stored(benchmark):
-            key, entry = next((key, entry) for key, entry in benchmark.entries.items() if entry.name == score.name)
-            network = "straggler" if key == "adpsgd" else "WAN"
-            compute, stored = partial(in_frontier, benchmark, entry, score, network), score.runs[network][0]._asdict
-            data = "fashion" if benchmark.metric == "accuracy" else "shakespeare"
-            yield Row("frontier", score.split, score.name, compute, (score.split, key) in quick, data, stored)
+# -- benchmark.md ------------------------------------------------------------------------------------------------------
 
 
 def in_benchmark(scenario, result):
@@ -288,7 +248,7 @@ def of_choco():
         yield Row("published", "The code of the CHOCO-SGD authors", label, partial(in_choco, index), quick, "beer_a9a")
 
 
-ROWS = [*of_robustness(), *of_fashion(), *of_stored_scores(), *of_benchmark(), *of_beer(), *of_choco()]
+ROWS = [*of_robustness(), *of_fashion(), *of_benchmark(), *of_beer(), *of_choco()]
 
 
 def differences(row):

@@ -87,7 +87,7 @@ def commands():
     runs = [f"{COMMON} {run}" for run in runs]
     # The benchmark's protocol, with digits in place of Fashion-MNIST, which a fresh machine lacks.
     runs += [
-        f"study=frontier {DIGITS} {method}"
+        f"study=benchmark budget=null optimizer.lr=0.04 {DIGITS} {method}"
         for method in (
             "algorithm=allreduce accumulate=2",
             "algorithm=choco compressor=block_sign topology=hypercube overlap=true",

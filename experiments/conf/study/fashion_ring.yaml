@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD's protocol, reduced to minutes on one core: a ResNet-8 with BatchNorm on all of Fashion-MNIST, on a ring of 8.
-# python -m experiments.studies.fashion_ring
+# gossip-sgd train -m study=fashion_ring
 #
 # It differs from choco_cifar10 in its data (without augmentation), model, batch size and length. All methods have the same learning
 # rate, and AD-PSGD has no straggler. γ is 0.45 for signs and 0.04 for top-1 %, as in the two papers. The second is above the

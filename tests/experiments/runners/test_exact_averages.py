@@ -40,15 +40,3 @@ def test_fastest_all_reduce_changes_simulated_seconds_and_bits(tmp_path):
     assert last["fastest"]["bits"] / last["ring"]["bits"] == pytest.approx(
         4 / (8 / 5)
     )  # four whole models, not eight fifths
-
-
-@pytest.mark.parametrize("study", ["arpanet_1969", "geant_2012"])
-def test_real_network_studies_default_to_fastest_all_reduce(study, tmp_path):
-    seconds = {}
-    for average in ((), ("cost.average=ring",)):
-        folder = tmp_path / str(len(average))
-        run(configs.config(f"study={study}", "recipe=allreduce", "rounds=1", "progress=false", *average), folder)
-        seconds[average] = records.read(folder).rows[-1]["simulated"]
-    fastest, ring = seconds.values()
-    # On the ARPANET, Utah's one line is the limit of every way.
-    assert fastest == pytest.approx(ring) if study == "arpanet_1969" else fastest < ring / 5
