@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from graphs.signatures import read_signature
+
 
 def find_hint(name: str, hints: Mapping[str, str], default: str) -> str:
     """Return the first of the `hints` whose regular expression occurs in `name`, in any case, or else `default`."""
@@ -63,12 +65,12 @@ def refuse_unknown_keywords(
 
 
 class InitSignature:
-    """A `__signature__` descriptor that reports __init__. Sphinx and early versions of Python 3.11 would report __new__."""
+    """A `__signature__` descriptor that reports __init__. Sphinx would report __new__."""
 
     def __get__(self, instance: Any, owner: Any) -> inspect.Signature | None:
         if instance is not None:
             return None
         if owner.__init__ is object.__init__:
             return inspect.Signature()
-        signature = inspect.signature(owner.__init__)
+        signature = read_signature(owner.__init__)
         return signature.replace(parameters=list(signature.parameters.values())[1:])

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from graphs._signatures import read_signature
 from graphs.hints import refuse_unknown_keywords
 from graphs.properties import lists_rounds
+from graphs.signatures import read_signature
 
 _UNNAMED = ("n", "dimension", "tries", "allow_disconnected")  # without its size, a family is one row across n
 _KEYWORD_HINTS = {"weight|mixing": "A rule makes the weights of a graph, as in graphs.metropolis(graphs.ring(8))."}

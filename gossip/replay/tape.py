@@ -13,7 +13,7 @@ from gossip.replay.limits import DRAW_INSTEAD, Declined, name_line
 from gossip.replay.quantizers import SUBSTITUTES
 from gossip.utils.dispatch import intercept_operators
 from gossip.utils.recording import TAPE
-from graphs._signatures import read_signature
+from graphs.signatures import read_signature
 
 T = TypeVar("T")
 Table = Callable[[int, int], Tensor]  # (first round, count) → one input for each of these rounds

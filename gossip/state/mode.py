@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from graphs._signatures import read_signature
+from graphs.signatures import read_signature
 
 
 def set_mode(module: nn.Module, training: bool) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from gossip.state._schedule_free import is_schedule_free
-from graphs._signatures import read_signature
+from graphs.signatures import read_signature
 
 _NO_OPTIONS = ("params", "param_names")
 

@@ -25,7 +25,7 @@ from gossip.wrapping.model.parameters import (
     local_shard,
 )
 from gossip.wrapping.model.writes import distance, sketch
-from graphs._signatures import read_signature
+from graphs.signatures import read_signature
 
 log = logging.getLogger("gossip")
 WRAPPED: "weakref.WeakSet[torch.optim.Optimizer]" = weakref.WeakSet()

@@ -12,8 +12,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.checkpoint.lazy import map_tensors
 from gossip.state.optimizer import advance_scheduler, count_scheduler_steps, get_final_step
-from graphs._signatures import read_signature
 from graphs.numbers import whole
+from graphs.signatures import read_signature
 
 log = logging.getLogger("gossip")
 _SCHEDULED = (
