@@ -15,15 +15,15 @@ ROOT = Path(__file__).parent.parent
 # {use: patterns of the parts that it may change}. A new entry needs a line in the manual.
 ALLOWED = {
     "import gossip": ["exit handler: gossip.*", "import hook: graphs.*"],
-    "simulate": [],
-    "wrap": [],
+    "simulate": ["exit handler: filelock.*"],
+    "wrap": ["exit handler: filelock.*"],
     "wrap with an error": ["replaced: sys.excepthook"],
     "import experiments.run": [
         "resolver: gossip.*",
         "stored config: gossip_schema.yaml",
         "replaced: omegaconf.base.Container._evaluate_custom_resolver",
     ],
-    "experiments.run": ["thread: tqdm_monitor", "exit handler: tqdm.*"],
+    "experiments.run": ["thread: tqdm_monitor", "exit handler: tqdm.*", "exit handler: filelock.*"],
 }
 
 

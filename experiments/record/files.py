@@ -7,7 +7,14 @@ import stat
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any
+
+from experiments._loading import load_from_graphs
+
+if TYPE_CHECKING:
+    from graphs.atomic_write import write_atomically as write_atomically
+else:
+    write_atomically = load_from_graphs("atomic_write").write_atomically
 
 MAX_DEPTH = 40  # the deepest allowed nesting of objects and lists
 MAX_INTEGER = 2**63  # the largest magnitude of an integer in JSON
@@ -138,23 +145,6 @@ def find_folders(root: Path, names: Iterable[str]) -> list[Path]:
         if wanted & {*files, *subfolders}:
             matches.append(Path(folder))
     return matches
-
-
-def write_atomically(path: Path, write: Callable[[BinaryIO], object]) -> None:
-    """Call `write` on a temporary file, then rename it to `path`. A link at `path` is replaced, and its target is left alone.
-
-    If this fails, as with an `OSError`, the temporary file is removed.
-    """
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        temporary.unlink(missing_ok=True)  # left by a killed process with the same pid
-        with temporary.open("xb") as file:
-            write(file)
-        temporary.replace(path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        raise
 
 
 def resolve_latest(path: str | Path) -> Path:

@@ -10,12 +10,8 @@ from pathlib import Path
 
 from experiments.record.files import printable
 
-try:
-    import fcntl
-except ImportError:  # on Windows a second writer is not noticed
-    fcntl = None
-
 LOCK = ".lock"
+_OPEN = os.O_RDWR | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 _held: set[Path] = set()
 log = logging.getLogger(__name__)
 
@@ -34,7 +30,7 @@ def hold(folder: Path) -> Iterator[None]:
         Locked: another process, which the message names, holds the lock.
     """
     folder = folder.resolve()
-    if fcntl is None or folder in _held:
+    if folder in _held:
         yield
         return
     handle = _acquire(folder / LOCK)
@@ -48,52 +44,67 @@ def hold(folder: Path) -> Iterator[None]:
             if _is_open_as(handle, folder / LOCK):
                 os.unlink(folder / LOCK)
         os.close(handle)
+        if sys.platform == "win32":  # it removes no file that is open
+            with contextlib.suppress(OSError):
+                os.unlink(folder / LOCK)
 
 
-def _is_held_by_another(folder: Path) -> bool:
+def is_held_by_another(folder: Path) -> bool:
     """Return whether another process holds the lock of a folder, without writing into it."""
-    if fcntl is None or folder.resolve() in _held:
+    if folder.resolve() in _held:
         return False
     try:
-        handle = os.open(folder / LOCK, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        handle = os.open(folder / LOCK, _OPEN)
         try:
-            fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return not _try_to_lock(handle)
         finally:
             os.close(handle)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+    except OSError:
+        return False
+
+
+def _try_to_lock(handle: int) -> bool:
+    """Lock an open file until it is closed. A `FileLock` would add an audit hook, which slows the whole process for good."""
+    import filelock  # here, as the import adds an exit handler to the process
+
+    return filelock.lock_descriptor(handle, blocking=False)
 
 
 def _acquire(path: Path) -> int:
     """Lock the file at `path`, write this process's id into it, and return its file descriptor."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     while True:
-        handle = os.open(path, flags, 0o644)
+        handle = os.open(path, _OPEN | os.O_CREAT, 0o644)
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)  # pyrefly: ignore
-        except BlockingIOError:
-            holder = printable(os.read(handle, 200).decode(errors="replace")) or "another process"
+            is_locked = _try_to_lock(handle)
+        except OSError as error:  # the file system has no locks
+            log.info("cannot lock %s, continuing without a lock (%s)", path, error)
+            return handle
+        if not is_locked:
+            holder = _read_holder(handle) or "another process"
             os.close(handle)
             raise Locked(
                 f"{path.parent} is in use by {holder}. Only one run or sweep can write to a folder at a time. Wait for that "
                 "process, stop it, or choose another folder (hydra.run.dir, hydra.sweep.dir)"
-            ) from None
-        except OSError as error:  # the file system has no locks
-            log.info("cannot lock %s, continuing without a lock (%s)", path, error)
-            return handle
+            )
         if _is_open_as(handle, path):
             break
         os.close(handle)  # its holder has just removed it
-    if previous_holder := printable(os.read(handle, 200).decode(errors="replace")):
+    if previous_holder := _read_holder(handle):
         print(
             f"note: {path.parent} was in use by {previous_holder}, which has ended without releasing its lock",
             file=sys.stderr,
             flush=True,
         )
     os.ftruncate(handle, 0)
-    os.pwrite(handle, f"process {os.getpid()} on {socket.gethostname()}".encode(), 0)
+    os.lseek(handle, 0, os.SEEK_SET)
+    os.write(handle, f"process {os.getpid()} on {socket.gethostname()}".encode())
     return handle
+
+
+def _read_holder(handle: int) -> str:
+    with contextlib.suppress(PermissionError):  # Windows lets only the holder read a locked file
+        return printable(os.read(handle, 200).decode(errors="replace"))
+    return ""
 
 
 def _is_open_as(handle: int, path: Path) -> bool:

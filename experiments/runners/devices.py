@@ -93,8 +93,8 @@ def _has_variable_length(compressor: Any) -> bool:
 
 
 @contextlib.contextmanager
-def reserve_gpus(device: str, processes: int, sweep: Path, number: int) -> Iterator[None]:
-    """Reserve GPUs for job `number` of a sweep, so that concurrent jobs on this host are spread over the GPUs.
+def reserve_gpus(device: str, processes: int, sweep: Path) -> Iterator[None]:
+    """Reserve GPUs for a job of a sweep, so that concurrent jobs on this host are spread over the GPUs.
 
     Slot s stands for GPU s modulo the number of GPUs. A job locks the first free consecutive slots, one for each of its
     processes, so the next job gets the GPUs of whichever job ends first.
@@ -104,9 +104,7 @@ def reserve_gpus(device: str, processes: int, sweep: Path, number: int) -> Itera
         if requested.type != "cpu" and requested.index is None and (count := torch.accelerator.device_count()) > 1:
             sweep_hash = hashlib.sha256(bytes(sweep.resolve())).hexdigest()[:16]
             slots = Path(tempfile.gettempdir(), f"gossip-gpus-{sweep_hash}")
-            # Without file locks every slot looks free, so the job's number decides.
-            start = 0 if lock.fcntl else number * processes
-            for first in itertools.count(start, processes):
+            for first in itertools.count(0, processes):
                 try:
                     for slot in range(first, first + processes):
                         (slots / str(slot)).mkdir(parents=True, exist_ok=True)

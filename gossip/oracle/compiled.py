@@ -118,7 +118,7 @@ def fastest(
     )
     if not cached:
         measured = json.dumps({"rows": rows, "saved": 1 - best_time / uncompiled})
-        keep(file, lambda part: part.write_text(measured))
+        keep(file, lambda part: part.write(measured.encode()))
     return best if steps is None or best_time < uncompiled else None
 
 

@@ -87,7 +87,7 @@ def load_library(source: Path, options: Sequence[str] = (), functions: Collectio
         except (OSError, RuntimeError) as error:
             note = failed
             reason = str(error)
-        keep(note, lambda part: part.write_bytes(reason.encode(errors="replace")))
+        keep(note, lambda part: part.write(reason.encode(errors="replace")))
         raise RuntimeError(reason)
 
 
@@ -232,7 +232,7 @@ def _build(
         if not _is_intact(
             file
         ):  # on a network file system, replacing an intact file would break the processes that use it
-            keep(file, lambda part: shutil.copyfile(made, part))
+            keep(file, lambda part: part.write(made.read_bytes()))
     log.info("compiled %s in %.1f s", source.name, time.perf_counter() - began)
     return library
 
@@ -285,20 +285,16 @@ def _wait_for_first_process(lock: Path) -> Generator[None]:
 
     The lock only avoids duplicate work, so the block also runs if locking fails.
     """
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError, ImportError):  # a folder that cannot be made, or a system without locks
-            import fcntl
+    import filelock  # here, as the import adds an exit handler to the process
 
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # a folder that cannot be made, or a file system without locks
             lock.parent.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_NONBLOCK, 0o666)
+            descriptor = os.open(lock, os.O_RDWR | os.O_CREAT, 0o666)
             stack.callback(os.close, descriptor)
-            mode = fcntl.LOCK_EX
-            deadline = time.monotonic() + LOCK_SECONDS
-            while time.monotonic() < deadline:
-                try:
-                    fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-                    break
-                except BlockingIOError:
-                    mode = fcntl.LOCK_SH
+            if not filelock.lock_descriptor(descriptor, blocking=False):
+                deadline = time.monotonic() + LOCK_SECONDS
+                while time.monotonic() < deadline and not filelock.lock_descriptor(descriptor, blocking=False):
                     time.sleep(0.05)
+                filelock.unlock_descriptor(descriptor)
         yield

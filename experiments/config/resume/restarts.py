@@ -7,6 +7,7 @@ from pathlib import Path
 
 from experiments._overrides import read_key, read_spelling
 from experiments.record import records
+from experiments.record.files import write_atomically
 from experiments.record.provenance.settings import format_override
 
 NOTE = "GOSSIP_RESTART_NOTE"  # environment variable: the path of the file that stores the run's folder
@@ -48,8 +49,7 @@ def is_restart() -> bool:
 def remember_folder(folder: str | Path) -> None:
     """Store the run's folder for the next attempt, if torchrun may restart the command."""
     if note := os.environ.get(NOTE):
-        Path(f"{note}.new").write_text(str(folder), encoding="utf-8")
-        os.replace(f"{note}.new", note)
+        write_atomically(Path(note), lambda file: file.write(str(folder).encode()))
 
 
 def _find_note_file(arguments: Sequence[str]) -> Path | None:

@@ -16,14 +16,14 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import IO
-from uuid import uuid4
 
 from tqdm import tqdm
 
 from experiments.data.files.paths import existing
 from gossip.utils.cache_folder import cache_folder
+from graphs.atomic_write import write_atomically
 
 SILENCE = 30  # seconds to wait for a server's response
 QUEUE = 600  # seconds to wait for another process that downloads the same data set but makes no progress
@@ -227,21 +227,9 @@ def _unpack(archive: Path, members: Sequence[str]) -> list[Path]:
                 member = opened.open(name) if isinstance(opened, zipfile.ZipFile) else opened.extractfile(name)
                 if member is None:
                     raise KeyError(f"{name} is not a file")
-                with member, _atomic_write(folder / name) as out:
-                    shutil.copyfileobj(member, out)
+                (folder / name).parent.mkdir(exist_ok=True)
+                with member:
+                    write_atomically(folder / name, partial(shutil.copyfileobj, member))
     except (KeyError, EOFError, tarfile.TarError, zipfile.BadZipFile, zlib.error) as error:
         raise ValueError(f"{archive} cannot be unpacked ({error}). Delete it, and download it again.") from error
     return [folder / name for name in members]
-
-
-@contextmanager
-def _atomic_write(file: Path) -> Iterator[IO[bytes]]:
-    """Open a temporary file for writing, and rename it to `file` on success, so that no process sees a partial file."""
-    file.parent.mkdir(exist_ok=True)
-    part = file.with_name(f".{uuid4().hex}.part")
-    try:
-        with part.open("wb") as out:
-            yield out
-        part.replace(file)
-    finally:
-        part.unlink(missing_ok=True)

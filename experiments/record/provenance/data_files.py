@@ -181,7 +181,7 @@ def _digest(files: Sequence[tuple[str, str]], whole: bool = False) -> str | None
     is_settled = time.time() - max(stat.st_ctime for stat in stats) > SETTLED_SECONDS
     digest = _read_digest(files, sizes, whole)
     if is_settled:
-        keep(cache_file, lambda part: part.write_text(digest, encoding="ascii"))
+        keep(cache_file, lambda part: part.write(digest.encode()))
     return digest
 
 

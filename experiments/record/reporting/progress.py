@@ -165,17 +165,13 @@ def is_alive(folder: Path) -> bool:
     try:
         holder = read_regular_file(folder / lock.LOCK, 1000).decode(errors="replace")
     except OSError, ValueError:
-        return lock.fcntl is None  # unknown on a system without locks
+        return lock.is_held_by_another(folder)  # Windows lets only the holder read a locked file
     process = re.fullmatch(r"process (\d{1,9}) on (.*)", holder)
     if process is None or process[2] != socket.gethostname():
         return True
-    try:
-        os.kill(int(process[1]), 0)
-    except ProcessLookupError:
-        return False
-    except OSError:  # another user's process
-        return True
-    return True
+    import psutil  # here, as on macOS importing it after a fork can abort the process
+
+    return psutil.pid_exists(int(process[1]))
 
 
 def remaining_seconds(runs: Sequence[Progress], waiting: int, now: float | None = None) -> float | None:

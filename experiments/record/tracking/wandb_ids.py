@@ -47,7 +47,7 @@ def select_own_parts(parts: Sequence[Path], run_id: str, config: Mapping[str, An
 
     WANDB_RUN_ID may have given the same id to another training or to a run of the user's, which may still write its file.
     """
-    folders = [each.resolve() for each in _list_folders(config, folder) if not lock._is_held_by_another(each)]
+    folders = [each.resolve() for each in _list_folders(config, folder) if not lock.is_held_by_another(each)]
     if any(read_stored_id(each) == run_id for each in folders):
         return list(parts)
     return [part for part in parts if part.parents[2] in folders]

@@ -18,6 +18,7 @@ from typing import Any
 import psutil
 
 import gossip
+from experiments.record.files import write_atomically
 from experiments.runners.processes.outcome import WorkerError
 from gossip.faults import Pause
 from gossip.membership.group import Membership, describe_workers
@@ -230,9 +231,7 @@ def _is_stopped(pid: int | None) -> bool:
 
 
 def _write_json(path: Path, value: Any) -> None:
-    temporary = path.with_suffix(f".{os.getpid()}")
-    temporary.write_text(json.dumps(value))
-    temporary.replace(path)
+    write_atomically(path, lambda file: file.write(json.dumps(value).encode()))
 
 
 def _read_json(path: Path) -> Any:

@@ -41,9 +41,13 @@ def contents(folder: Path) -> dict[str, bytes]:
 def test_lock_error_names_the_holder_and_a_stale_lock_is_taken_over(holder, tmp_path, capsys):
     with pytest.raises(lock.Locked, match=f"is in use by process {holder.pid} on {socket.gethostname()}"):
         writing.Writer(tmp_path / "a", {})
-    assert set(contents(tmp_path / "a")) == {lock.LOCK}
+    before = contents(tmp_path / "a")
+    assert set(before) == {lock.LOCK}
+    assert lock.is_held_by_another(tmp_path / "a")
     holder.send_signal(signal.SIGKILL)
     holder.wait(PATIENCE)
+    assert not lock.is_held_by_another(tmp_path / "a")
+    assert contents(tmp_path / "a") == before
     with writing.Writer(tmp_path / "a", {}):
         assert f"was in use by process {holder.pid}" in capsys.readouterr().err
     assert set(contents(tmp_path / "a")) == {records.METRICS, records.RUN}

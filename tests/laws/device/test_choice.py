@@ -118,7 +118,7 @@ def sweeps(job, size, store, kind, folder):
             (folder / "3 may start").touch()
         assert records.read(folder / "sweep" / "0").complete
         return [gossip.local_device().index]
-    with reserve_gpus(kind, 2, folder / "sweep", job):
+    with reserve_gpus(kind, 2, folder / "sweep"):
         taken = [device.index for device in devices_of(kind, 2)]
         if job == 0:
             (folder / "1 may start").touch()

@@ -23,8 +23,8 @@ def test_only_the_owner_may_read_cached_arrays(tmp_path, monkeypatch):
 
 
 def test_interrupted_write_leaves_no_file(tmp_path):
-    def write(path):
-        path.write_text("half")
+    def write(file):
+        file.write(b"half")
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
