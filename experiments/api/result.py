@@ -17,9 +17,7 @@ import torch
 from hydra.utils import instantiate
 from torch import Tensor, nn
 
-from experiments.comparison.options import keys_of
 from experiments.comparison.selection.labels import text_of
-from experiments.comparison.selection.runs import expand_name
 from experiments.comparison.selection.stated import NAME
 from experiments.data.protocols import NormalisesInputs, ScalesInputs, layout_of, model_of, supports
 from experiments.data.sampling.sources import Loaded, Stream
@@ -295,10 +293,6 @@ class Result(AttributeHints, os.PathLike):
         """
         from experiments.compare import compare
 
-        if y is None and all("/" in expand_name(key, self.keys()) for key in keys_of(x)):
-            log.warning(
-                "plot(%r) puts that metric on the x-axis. For its curve over the rounds, write plot(y=%r).", x, x
-            )
         by = None
         if ax is not None and label is None and NAME not in self.labels:  # the curve must be told from others
             by = list(dict.fromkeys(["algorithm", "topology", *self.labels]))

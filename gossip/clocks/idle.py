@@ -33,9 +33,8 @@ class HasIdleWorkers(Protocol):
       from the last step of any worker.
     - After a failure, the library calls the algorithm's `restart`, which by default calls `init` with each worker's
       own model. Override `restart` to copy the model to the newly active workers.
-    - A subclass of `RandomWalk`, `Walkman` or `APIBCD` that overrides `compute` has idle workers only if
-      it also defines `select_active_rows`, which may return `super().select_active_rows(state)`. Otherwise its definition
-      warns. To give `compute` the rows of all workers without a warning, set `select_active_rows = select_model_rows = None`.
+    - A subclass of `RandomWalk`, `Walkman` or `APIBCD` inherits their idle workers. If its `compute` needs the rows of
+      all workers, set `select_active_rows = select_model_rows = None`.
     - An algorithm with either method needs synchronous rounds, so it cannot run under the asynchronous or the live
       clock. It cannot use the option `buckets` of `wrap` either.
 

@@ -69,17 +69,14 @@ class OptimizerWatch:
         if not (self.is_watching and rounds >= (1 if is_end else patience)):
             return
         self.is_watching = False
-        checks = (
-            (_describe_unused_step, _describe_unread_decay) if is_method(self.algorithm) else (_describe_missing_steps,)
-        )
-        for describe in checks:
-            try:
-                text = describe(self.algorithm, state)
-            except Exception as error:  # a user's state may be anything, and a run must not fail for the sake of a note
-                log.debug("The use of the optimizer is unknown.", exc_info=error)
-                return
-            if text:
-                warn_once(log, text, about=self)
+        describe = _describe_unread_decay if is_method(self.algorithm) else _describe_missing_steps
+        try:
+            text = describe(self.algorithm, state)
+        except Exception as error:  # a user's state may be anything, and a run must not fail for the sake of a note
+            log.debug("The use of the optimizer is unknown.", exc_info=error)
+            return
+        if text:
+            warn_once(log, text, about=self)
 
     def look_at_rate(self, state: State, round: float) -> None:
         """Warn if a `Method` has not read a rate that the user has set, or that follows a scheduler."""
@@ -118,22 +115,6 @@ def may_ignore_rate(algorithm: Algorithm) -> bool:
 
 def _has_scheduler(opt: RowOptimizer) -> bool:
     return "initial_lr" in opt.optimizer.param_groups[0] or bool(getattr(opt, "scheduler", None))
-
-
-def _describe_unused_step(method: Algorithm, state: State) -> str:
-    """Describe a function for (s, run) that nothing calls, such as a misnamed `local_step`, if no gradient was computed."""
-    if get_usage(method).reads_gradient or method.steps_locally:
-        return ""
-    codes = _find_own_code(method)
-    called = {"start", "local_step", "round", *(name for code in codes.values() for name in _list_names(code))}
-    for name, code in codes.items():
-        if name not in called and code.co_varnames[2 : code.co_argcount] == ("run",):
-            return Caveat(
-                f"{type(method).__name__} has not called run.grad. A run calls only start, local_step and round, so rename "
-                f"{name} if it is one of these.",
-                f"the method does not call run.grad, and the run does not call its function {name}",
-            )
-    return ""
 
 
 def _find_own_code(method: Algorithm) -> dict[str, CodeType]:

@@ -108,12 +108,12 @@ def call_metrics(method: Any, state: Any, net: Network) -> dict[str, float]:
         return _as_numbers(method.metrics(s))
     except NotStarted:
         return {}
-    except Exception as error:  # it may be a helper of another meaning, and the training does not need it
+    except Exception as error:  # the training does not need it
         if s._is_gathering:  # another process has failed
             raise
         usage.has_failed_metrics = True
         text = f"{type(method).__name__}.metrics(s) is no longer called, because it has raised {error!r:.300}."
-        warn_once(log, f"{text} If it is not meant to return a dict of numbers for the record, rename it.", usage)
+        warn_once(log, text, usage)
         return {}
 
 

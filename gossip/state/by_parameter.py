@@ -198,14 +198,13 @@ def _make_sample(factory: Any, run: _Run) -> tuple[Any, Any]:
 
 
 def _decide(factory: Any, sample: Any, name: str, run: _Run, has_exemptions: bool) -> Finding:
-    """Return whether each worker needs its own optimizer, and say so unless that is known or stated."""
+    """Return whether each worker needs its own optimizer. A trial decides, unless that is known or stated."""
     stated = get_stated_row_wise(factory)
     if stated is None:
         stated = getattr(sample, "row_wise", None)
     if stated is None and (sample is None or _is_known_for_rows(sample)):
         return Finding.NOTHING
-    is_tried = stated is None and type(sample) not in _FOR_MATRICES
-    if is_tried:
+    if stated is None and type(sample) not in _FOR_MATRICES:
         finding = look_for_difference(factory, run.like, run.parameters.shapes, run.n)
     elif stated:
         finding = Finding.NOTHING
@@ -236,16 +235,6 @@ def _decide(factory: Any, sample: Any, name: str, run: _Run, has_exemptions: boo
     if finding is Finding.NOTHING and has_copies and name not in kinds:
         finding = Finding.AT_ONCE
         notes.append(f"Each worker keeps its own {name}, as in the checkpoint. row_wise acts only on a new run.")
-    elif is_tried and finding is Finding.NOTHING:
-        notes.append(
-            f"After trial steps, one {name} steps all workers' models as the rows of one matrix. If it is not element-wise, "
-            "set row_wise = False on its class or factory, so that each worker gets its own. row_wise = True skips the trial."
-        )
-    elif is_tried:
-        notes.append(
-            f"Trial steps show that {name} is not element-wise, so each worker gets its own. If you wrote it for one matrix "
-            "with a row for each worker, set row_wise = True on its class or factory. row_wise = False skips the trial."
-        )
     if finding is not Finding.NOTHING and run.layout is None:
         notes.append(f"The task has no layout, so {name} steps each worker's model as one vector.")
     if notes:

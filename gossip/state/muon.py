@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -35,8 +34,8 @@ class BatchedMuon(torch.optim.Optimizer):
     would have to wait for the result.
 
     Args:
-        params: the matrices, or groups of them. A `torch.nn.Parameter` with three axes gives a warning, because it may be a
-            convolution kernel. Use `gossip.ByRole(…, kernels=True)` for those.
+        params: the matrices, or groups of them. A tensor with three axes is a stack of separate matrices. For convolution
+            kernels, use `gossip.ByRole(…, kernels=True)`, which flattens each to one matrix.
         lr: η.
         weight_decay: λ.
         momentum: μ.
@@ -92,13 +91,6 @@ class BatchedMuon(torch.optim.Optimizer):
                 raise ValueError(
                     f"BatchedMuon got a parameter of shape {tuple(p.shape)} and {p.dtype}. It steps real matrices, and stacks "
                     "of them. Let gossip.ByRole give the other parameters to AdamW. Its kernels=True flattens convolutions."
-                )
-        for p in self.param_groups[-1]["params"]:
-            if p.ndim == 3 and isinstance(p, torch.nn.Parameter):
-                warnings.warn(
-                    f"BatchedMuon steps a parameter of shape {tuple(p.shape)} as {len(p)} separate matrices. If it is a "
-                    "convolution kernel, use gossip.ByRole(…, kernels=True).for_model(model), which flattens it to one matrix.",
-                    stacklevel=1,
                 )
 
     @torch.no_grad()

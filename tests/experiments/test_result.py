@@ -46,8 +46,6 @@ def test_worker_model_is_a_copy(run):
 
 
 def test_metric_as_the_first_argument_of_plot_gets_a_hint(run, caplog):
-    assert "loss" in run.plot("loss").axes[0].get_xlabel()
-    assert "plot(y='loss')" in caplog.text
     (line,) = run.plot("loss", x="megabytes").axes[0].lines
     assert tuple(line.get_xydata()[-1]) == (run["megabytes"], run["eval/average/loss"])
     assert "as y='loss'" in caplog.text

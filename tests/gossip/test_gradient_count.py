@@ -33,9 +33,6 @@ class Careful(gossip.DPSGD):
 
 @dataclass(frozen=True)
 class TwiceWalk(gossip.RandomWalk):
-    def select_active_rows(self, state):
-        return super().select_active_rows(state)
-
     def compute(self, state, grad):
         return super().compute(state, lambda x: (grad(x).clone() + grad(x)) / 2)
 

@@ -1,4 +1,4 @@
-"""A subclass whose methods only call `super()` gives the results of its parent, or its definition warns."""
+"""A subclass whose methods only call `super()` gives the results of its parent."""
 
 import dataclasses
 import functools
@@ -9,7 +9,6 @@ import torch
 
 import gossip
 import graphs
-from gossip.algorithms.walks_and_relays.random_walk import Walk
 from tests.support import wrapped_variants
 from tests.support.placed import D, N
 from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early, schedule_for
@@ -66,8 +65,7 @@ assert_same = functools.partial(torch.testing.assert_close, rtol=0, atol=1e-12)
 @pytest.mark.parametrize("cls", [*ALGORITHMS, gossip.ADPSGD], ids=lambda cls: cls.__name__)
 def test_subclass_of_an_algorithm_gives_the_results_of_its_parent(cls):
     parent = EXAMPLES[cls]
-    compute = ["compute", "select_active_rows"] if issubclass(cls, Walk) else ["compute"]
-    subclasses = [forwarding(parent, methods) for methods in ([], compute, ["send", "receive"], list_methods(cls))]
+    subclasses = [forwarding(parent, methods) for methods in ([], ["compute"], ["send", "receive"], list_methods(cls))]
     schedule = graphs.ring(N) if cls is gossip.ADPSGD else schedule_for(parent, "ring")
     assert simulate(parent, schedule) is not None
     for options in ({}, {"overlap": True}, {"clock": gossip.Asynchronous()}):
@@ -96,14 +94,3 @@ def test_subclass_of_a_compressor_gives_the_results_of_its_parent(cls):
     for methods in ([], list_methods(cls)):
         algorithm = gossip.Choco(compressor=forwarding(parent, methods), gamma=0.1)
         assert_same(simulate(algorithm, graphs.ring(N)), expected)
-
-
-@pytest.mark.parametrize("cls", [cls for cls in ALGORITHMS if issubclass(cls, Walk)], ids=lambda cls: cls.__name__)
-def test_walk_that_overrides_only_compute_warns_that_no_worker_is_idle(cls):
-    with pytest.warns(UserWarning, match="Logged overrides compute but not select_active_rows") as caught:
-        warned = forwarding(cls(), ["compute"])
-    assert [warning.filename for warning in caught] == [__file__]
-    silenced = forwarding(cls(), ["compute"], select_active_rows=None, select_model_rows=None)
-    result = simulate(warned, graphs.ring(N))
-    assert result["gradients"] == 4 * N
-    assert_same(simulate(silenced, graphs.ring(N)), result)

@@ -32,9 +32,9 @@ def release(request, tmp_path):
     return request.param
 
 
-@pytest.mark.parametrize(("group", "name"), [("study", "stragglers"), ("recipe", "choco_sign")])
+@pytest.mark.parametrize(("group", "name"), [("study", "demo_straggler"), ("recipe", "choco_sign")])
 @pytest.mark.parametrize("is_primary", [False, True])
-def test_a_label_that_now_loads_a_file_warns_and_both_remedies_work(group, name, is_primary):
+def test_a_study_or_recipe_in_a_config_loads_its_file_or_is_a_label(group, name, is_primary):
     def compose(folder, line="", default=""):
         Path(folder, "experiment").mkdir(parents=True)
         if is_primary:
@@ -45,8 +45,7 @@ def test_a_label_that_now_loads_a_file_warns_and_both_remedies_work(group, name,
         return make_config(replace_config_dir(["--config-dir", folder, *choice]))
 
     loaded = make_config([f"{group}={name}"])
-    with pytest.warns(UserWarning, match=f"loads the {group} {name}.*override /{group}: {name}.*{group}: my_{name}"):
-        assert compose("ambiguous", f"{group}: {name}") == loaded
+    assert compose("plain", f"{group}: {name}") == loaded
     assert compose("loading", f"{group}: {name}", f"override /{group}: {name}") == loaded
     assert compose("labelling", f"{group}: my_{name}") == make_config([]) | {group: f"my_{name}"}
 

@@ -2,7 +2,6 @@
 
 import codecs
 import math
-import warnings
 from pathlib import Path
 
 import numpy as np
@@ -20,12 +19,6 @@ def judge_dtype(path: Path) -> str | None:
     single = _is_utf8(data[:4096]) or are_single_bytes(np.frombuffer(data, np.uint8))
     if single or (single is None and size % 2):
         return "uint8"
-    if single is None:
-        warnings.warn(
-            f"{path} is read as uint16, but its bytes are uniformly distributed, so it may also hold uint8 tokens. Set "
-            "task.token_dtype=uint8 or task.token_dtype=uint16.",
-            stacklevel=2,
-        )
     for name, dtype in (("uint16", np.dtype("<u2")), ("uint32", np.dtype("<u4"))):
         halves = are_halves(np.frombuffer(data, dtype, len(data) // dtype.itemsize))
         if not halves:

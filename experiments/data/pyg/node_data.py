@@ -1,7 +1,6 @@
 """Reads the labels, masks, edges and further fields of a PyG graph for node classification."""
 
 import copy
-import logging
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -15,7 +14,6 @@ from graphs.io.convert import join
 from graphs.limits import check_memory
 from graphs.topology import indices
 
-log = logging.getLogger(__name__)
 USE_NODE_IDS = (
     "For an embedding of each node, set data.n_id = torch.arange(data.num_nodes), and use embedding(data.n_id) in "
     "forward(data)."
@@ -93,13 +91,12 @@ def _read_labels(y: Any, nodes: int) -> Tensor:
 
 
 def count_classes(data: Any, graph: Topology) -> int:
-    """Return the largest label plus 1. Warn if the labels look like ids, and raise if their scores exceed the memory."""
+    """Return the largest label plus 1. Raise if the labels look like ids, whose scores exceed the memory."""
     classes = int(data.y.max()) + 1
     if classes > graph.n:
         remedy = "Number the classes from 0, as data.y.unique(return_inverse=True)[1] does"
         needed = int(data.y[data.train_mask | data.test_mask].max()) + 1
         check_memory(f"The scores of {needed:,} classes", 4 * needed * (graph.n + graph.messages), remedy)
-        log.warning("The largest label implies %d classes, for only %d nodes. %s.", classes, graph.n, remedy)
     return classes
 
 

@@ -52,8 +52,8 @@ class QGAdam(Algorithm):
     is one model. It does not support overlap.
 
     Args:
-        optimizer: a factory of the local optimizer. It gets the normalized direction, so use SGD with a learning rate for Adam.
-            Its weight decay is therefore decoupled, as in AdamW, whereas the authors' code adds it to the gradient.
+        optimizer: a factory of the local optimizer. It gets the normalized direction, so use SGD with a learning rate for Adam,
+            such as 0.01. Its weight decay is therefore decoupled, as in AdamW, whereas the authors' code adds it to the gradient.
         beta1, beta2: the decay rates of the two moments.
         eps: ε, added to the denominator.
 
@@ -74,7 +74,6 @@ class QGAdam(Algorithm):
     requires = frozenset({"doubly_stochastic", "contractive"})
     anchors = ("old",)
     optimizer_input = "the adaptive step direction"
-    _advice_on_defaults = "It needs a rate that suits Adam, such as optimizer.lr=0.01"
 
     def __post_init__(self) -> None:
         within("beta1", self.beta1, 0, 1)

@@ -47,7 +47,7 @@ class APIBCD(Walk, Algorithm):
     model at that time. So each token tends to the mean of all models. M = 1 is I-BCD. The local steps of a round replace the
     paper's exact minimisation over x_i. A finite τ leaves a bias: with one token and losses h_i (x − b_i)²/2, the limit is Σ a_i
     b_i / Σ a_i with a_i = h_i/(h_i + τ). The method is stable for η (h + τ M) < 2. A message is one token, which has the size of
-    a model. It does not support overlap.
+    a model. It does not support overlap. Only the workers with a token step, so it needs many more rounds than D-PSGD.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -70,7 +70,6 @@ class APIBCD(Walk, Algorithm):
     requires = frozenset({"column_stochastic", "nonnegative", "static", "contractive"})  # weights are probabilities
     unites = False  # each worker keeps a personalized model, close to the tokens
     optimizer_input = "the gradient plus the pull to the tokens"
-    _advice_on_defaults = "Only the workers with a token step, so it needs many more rounds than D-PSGD"
 
     def __post_init__(self) -> None:
         whole("tokens", self.tokens, 1)

@@ -39,7 +39,8 @@ class State(NamedTuple):
 class Walkman(Walk, Algorithm):
     """ADMM with one model x that makes a random walk by W, as in `RandomWalk`.
 
-    The worker i that holds x updates its copy y_i and its dual variable z_i.
+    The worker i that holds x updates its copy y_i and its dual variable z_i. Only that worker steps, so the method needs many
+    more rounds than D-PSGD.
 
     .. math::
         y_i^+ = x + z_i − η g_i(y_i), \\quad z_i^+ = z_i + x − y_i^+, \\quad
@@ -77,7 +78,6 @@ class Walkman(Walk, Algorithm):
     lends = True
     requires = frozenset({"column_stochastic", "nonnegative", "static", "contractive"})  # weights are probabilities
     exact = True
-    _advice_on_defaults = "Only one worker steps at a time, so it needs many more rounds than D-PSGD"
 
     def rate(self, W: Tensor) -> None:
         """Return None, because the model is passed on and not averaged, so there is no consensus rate."""

@@ -116,11 +116,6 @@ def _match_parameters(saved: list[str], names: list[str]) -> list[int]:
     here = _strip_prefixes(names)
     same = list(range(len(names)))
     if not (any(there) and any(here)):
-        if len(names) > 1:
-            log.warning(
-                "The parameters have no names, so what is loaded is checked for their shapes only, not for their order. Build "
-                "the optimizer from model.named_parameters(), or pass model= to wrap."
-            )
         return same
     if there == here:
         return same

@@ -141,11 +141,6 @@ def test_objects_without_a_built_in_choice_are_recorded_and_resume(tmp_path):
     assert resumed["simulated"] == whole["simulated"] > 20
 
 
-def test_a_loader_that_does_not_shuffle_gets_a_warning(caplog):
-    fit(train=DataLoader(SAMPLES, 4))
-    assert "without shuffle=True" in caplog.text
-
-
 @pytest.mark.parametrize("make_collate", COLLATES)
 def test_loaders_need_equal_collate_functions_but_not_the_same(make_collate):
     loaders = make_loaders(make_collate)

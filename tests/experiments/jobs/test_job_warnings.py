@@ -136,6 +136,8 @@ def test_a_sweep_prints_each_warning_once_and_every_job_keeps_its_own(launcher, 
     (tmp_path / "loud.py").write_text(LOUD)
     (tmp_path / "conf" / "study").mkdir(parents=True)
     (tmp_path / "conf" / "study" / "mine.yaml").write_text("recipe: dpsgd")
+    (tmp_path / "conf" / "recipe").mkdir()
+    (tmp_path / "conf" / "recipe" / "dpsgd.yaml").write_text("rounds: 1")
     options = [f"algorithm='{tmp_path}/loud.py:Loud',corrected_choco", "compressor=topk", "seed=0,1", "study=mine"]
     options += [
         "n=8",
@@ -145,14 +147,14 @@ def test_a_sweep_prints_each_warning_once_and_every_job_keeps_its_own(launcher, 
         f"--config-dir={tmp_path}/conf",
     ]
     code, output = script(COMMAND, tmp_path, "-m", *SMALL, *options)
-    texts = [*EVERYWHERE, "so it runs as Choco", "loads the recipe dpsgd"]
+    texts = [*EVERYWHERE, "so it runs as Choco", "a built-in config has the same name"]
     assert (code, [output.count(text) for text in texts]) == (0, [1] * 5), output
     assert ("up to 2 at a time" in output) == (launcher == "pool")
     assert "bits=3) (jobs with algorithm=corrected_choco)" in output
     for job in range(4):
         check_record(tmp_path / "s" / str(job), [*(texts[:3] if job < 2 else texts[3:4]), texts[4]])
     assert "raised by all" not in list_warnings(tmp_path / "s" / "3")
-    assert "loads the recipe dpsgd" in sweep.summarize_sweep(tmp_path / "s")
+    assert "a built-in config has the same name" in sweep.summarize_sweep(tmp_path / "s")
 
 
 @pytest.mark.integration

@@ -55,22 +55,20 @@ def test_gradient_function_that_needs_all_workers_gives_the_same_run(task):
     assert torch.equal(run(walk, task)[-1].x, run(walk)[-1].x)
 
 
-def test_overridden_compute_gets_all_workers_unless_it_selects_active_ones():
+def test_overridden_compute_gets_the_active_workers_unless_it_opts_out():
     seen = []
 
-    with pytest.warns(UserWarning, match="Own overrides compute but not select_active_rows"):
-
-        @dataclass(frozen=True)
-        class Own(gossip.RandomWalk):
-            def compute(self, state, grad):
-                seen.append(len(state.x))
-                return super().compute(state, grad)
+    @dataclass(frozen=True)
+    class Own(gossip.RandomWalk):
+        def compute(self, state, grad):
+            seen.append(len(state.x))
+            return super().compute(state, grad)
 
     @dataclass(frozen=True)
-    class Selecting(Own):
-        select_active_rows = gossip.RandomWalk.select_active_rows
+    class WithAllRows(Own):
+        select_active_rows = select_model_rows = None
 
-    assert torch.allclose(run(Own())[-1].x, run(Selecting())[-1].x)
+    assert torch.allclose(run(WithAllRows())[-1].x, run(Own())[-1].x)
     assert seen == [N] * 8 + [1] * 8
 
 

@@ -301,24 +301,3 @@ def test_flag_without_a_step_gets_one_caveat_and_an_option_of_its_name_none(said
     [text] = said(Stepping(optimizer=COSINE, steps=False))
     assert "sets uses_optimizer, but has not called run.step" in text.caveat
     assert said(Stepping(optimizer=COSINE)) == said(WithOption()) == []
-
-
-def test_misnamed_local_step_gets_a_caveat_and_a_helper_none(said):
-    class Misnamed(gossip.Method):
-        def step(self, s, run):
-            s.x = s.x - run.lr * run.grad(s.x)
-
-        def round(self, s, run):
-            s.x = run.mix(s.x)
-
-    class Helped(gossip.Method):
-        def step(self, s, run):
-            return run.randn_like(s.x)
-
-        def round(self, s, run):
-            s.x = run.mix(s.x + sum(self.step(s, run) for _ in range(2)))
-
-    [text] = said(Misnamed())
-    assert "has not called run.grad" in text
-    assert "rename step" in text
-    assert said(Helped()) == []

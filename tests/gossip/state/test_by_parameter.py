@@ -105,7 +105,7 @@ def test_simulation_equals_plain_loop(factory, scheduler, caplog):
     torch.testing.assert_close(
         x, run_plain_loop(task, lambda model: factory(model.parameters()), scheduler), rtol=0, atol=1e-12
     )
-    assert len(caplog.records) == (factory is Lamb)  # torch's class needs no trial, and so no note
+    assert not caplog.records
 
 
 def test_exempt_parameters_are_a_group_without_decay():
@@ -227,7 +227,7 @@ def test_optimizers_that_seem_element_wise_on_two_short_rows(factory, caplog):
     assert step_by_parameter(gossip.DPSGD(factory), task.layout, task.layout.d).optimizer is not factory
     x = simulate(task, gossip.DPSGD(factory), graphs.path(N))
     torch.testing.assert_close(x, run_plain_loop(task, lambda model: factory(model.parameters())))
-    assert all("row_wise" in message for message in caplog.messages)  # only the note on the trial's decision
+    assert not caplog.records
 
 
 @pytest.mark.parametrize(
@@ -405,13 +405,6 @@ class StatedLate(Late):
 def test_row_wise_false_gives_each_worker_its_copy_without_a_note(factory, caplog):
     assert_equals_plain_loop(factory, rounds=23)
     assert not caplog.records
-
-
-@pytest.mark.parametrize(("factory", "words"), [(Late, "one Late steps all"), (Lamb, "Lamb is not element-wise")])
-def test_each_run_that_a_trial_decides_gets_one_note(factory, words, caplog):
-    for _ in range(2):
-        simulate(Quadratic(), gossip.DPSGD(lambda params: factory(params)), graphs.path(N), 1)
-    assert [words in message and "row_wise" in message for message in caplog.messages] == [True, True]
 
 
 def test_row_wise_true_keeps_the_matrix_of_workers():

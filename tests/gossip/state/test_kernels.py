@@ -173,8 +173,3 @@ def test_muon_without_parameters_warns_with_the_specific_cause():
             split.for_model(model)
     with pytest.warns(UserWarning, match="without a layout"):
         list(gossip.simulate(lambda x, *_: x, gossip.DPSGD(split), graphs.ring(3), 1, x0=torch.ones(4)))
-
-
-def test_batched_muon_warns_that_conv_kernel_is_treated_as_matrix_stack():
-    with pytest.warns(UserWarning, match="as 4 separate matrices.*kernels=True"):
-        BatchedMuon([nn.Conv1d(2, 4, 3).weight])

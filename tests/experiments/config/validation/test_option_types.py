@@ -54,4 +54,4 @@ def test_a_users_code_may_take_more_than_it_annotates(hint, value, tmp_path, mon
     source = f"import dataclasses, gossip\n@dataclasses.dataclass(frozen=True)\nclass Mine(gossip.DPSGD):\n extra: {hint} = None"
     (tmp_path / "loose.py").write_text(source)
     assert make_config(["algorithm=loose.py:Mine", f"++algorithm.extra={value}"])["algorithm"]["extra"]
-    assert "passed on as it is" in caplog.text
+    assert not caplog.records

@@ -99,11 +99,6 @@ def test_wider_tokens_are_not_taken_for_bytes(vocabulary, count):
         assert not are_single_bytes(each.astype(form).view("u1"))
 
 
-def test_ambiguous_uint8_or_uint16_file_warns(tmp_path):
-    with pytest.warns(UserWarning, match="task.token_dtype=uint8"):
-        open_corpus(folder(tmp_path, np.random.default_rng(0).integers(256, size=4000), "u1"))
-
-
 @pytest.mark.parametrize(
     ("name", "other"),
     [
