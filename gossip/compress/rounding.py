@@ -8,12 +8,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from gossip.compress.int8_kernel import BLOCK as BLOCK
 from gossip.compress.int8_kernel import Int8Segments, Message, segment_shape
 from gossip.devices import upload
 from gossip.network.network import Network
 from gossip.network.payload import Payload, refuse_in
-from gossip.network.routing import everyone as everyone
 from gossip.network.staging import copy_to_slots
 
 HALVES = ("bfloat16", "float16")

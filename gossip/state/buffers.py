@@ -11,8 +11,6 @@ from gossip.devices import copy_all
 from gossip.state import average
 from gossip.state.layout import Layout
 
-SINGULAR = average.SINGULAR
-
 
 def should_mix(buffers: str) -> bool:
     """Check the option `buffers`, and return whether it is "mix" instead of "local"."""

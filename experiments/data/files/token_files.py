@@ -19,7 +19,6 @@ import numpy as np
 
 from experiments.data.files.paths import existing
 from experiments.data.files.text_files import list_names
-from experiments.data.files.token_width import are_halves as are_halves
 from experiments.data.files.token_width import judge_dtype
 
 MANIFEST = "tokens.json"  # beside the files that `gossip-sgd data` has written

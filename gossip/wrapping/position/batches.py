@@ -13,7 +13,6 @@ from torch.utils.weak import WeakIdKeyDictionary
 from gossip.utils.once import is_first_mention
 from gossip.wrapping.position.epoch_watch import EpochWatch
 from gossip.wrapping.position.passes import END, Passes, is_stateful, list_parts, read_epoch, read_length
-from gossip.wrapping.position.passes import MAX_PARTS as MAX_PARTS
 
 log = logging.getLogger("gossip")
 Batch = TypeVar("Batch")

@@ -1,4 +1,4 @@
-"""Live loops of 0.8.0, which change their weights or validate alone, and of 0.9.0, which load weights or save after a meeting."""
+"""Live loops that change their weights, validate alone, load weights, or save after a meeting."""
 
 from functools import partial
 

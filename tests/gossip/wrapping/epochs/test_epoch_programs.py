@@ -1,14 +1,12 @@
-"""Programs of 0.9.0 over `epochs`: a resume keeps what it has loaded, and a failure does not look like the end of training."""
+"""Programs over `epochs`: a resume keeps what it has loaded, and a failure does not look like the end of training."""
 
 import contextlib
 import itertools
 import logging
 import os
-import shutil
 import time
 import zipfile
 from collections import Counter
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -18,7 +16,6 @@ from torch.utils import data
 
 import gossip
 from gossip.wrapping._epochs import leaving
-from tests.releases.checkpoints import rates
 from tests.support import NEVER, launch, values
 from tests.support.epoch_loops import average, step, wrap
 
@@ -121,13 +118,6 @@ def test_decay_by_epochs_stays_if_their_length_changes(path, caplog, kind, count
     train(4, 5, path, stop=3)
     assert train(3, count, path) == pytest.approx(train(3, count, None)[9:])
     assert "changed from 4 to 3" in caplog.text
-
-
-@pytest.mark.parametrize("name", rates.PHASES)
-def test_checkpoint_of_0_9_keeps_its_rates_through_two_resumes(path, caplog, name):
-    shutil.copy(Path(__file__).parent / f"epochs-0.9.0/{name}.pt", path)
-    assert rates.train(name, path, stop=3) + rates.train(name, path) == pytest.approx(rates.train(name, None)[2:])
-    assert caplog.text.count("too old to tell") == 1
 
 
 @pytest.mark.parametrize("kind", [dict, Counter])

@@ -1,4 +1,4 @@
-"""Training loops to which 0.7.0 and 0.8.0 gave different meanings. Each meaning can be had, and the log names the argument."""
+"""Training loops that can mean two things. Each meaning can be had, and the log names the argument."""
 
 import copy
 import dataclasses
