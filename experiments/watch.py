@@ -5,6 +5,7 @@ gossip-sgd watch runs/latest
 
 import contextlib
 import io
+import math
 import shlex
 import shutil
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from experiments.config.options import parse_number, run_command, split_options
 from experiments.record import records
+from experiments.record.evaluation.directions import Directions
 from experiments.record.files import printable, resolve_latest, say
 from experiments.record.provenance.settings import format_override
 from experiments.record.records import read_sweep_definition
@@ -104,9 +106,11 @@ def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[st
     if summary:
         lines.append(", ".join(summary))
     metric, best = rank_runs(runs, metric)
-    if metric and not best and any(run.metrics for run in runs):
+    if metric and any(run.metrics for run in runs) and not any(metric in run.metrics for run in runs):
         available = ", ".join(dict.fromkeys(key for run in runs for key in run.metrics))
         raise ValueError(f"No run has metric={metric}. Available metrics: {available}.")
+    if not best and any(math.isfinite(run.metrics.get(metric, math.nan)) for run in runs):
+        lines.append(f"The runs are not ranked. {Directions().describe_unknown(metric)}.")
     lines += _format_section(f"best {metric}", [(f"{run.metrics[metric]:.4g}", names[run.folder]) for run in best])
     active = [run for run in runs if run.running]
     positions = [f"round {run._round:g} of {run.planned or '?'}" for run in active]

@@ -22,6 +22,8 @@ from experiments.comparison.selection.stated import NAME
 from experiments.data.protocols import NormalisesInputs, ScalesInputs, layout_of, model_of, supports
 from experiments.data.sampling.sources import Loaded, Stream
 from experiments.record import records
+from experiments.record.evaluation.directions import Directions
+from experiments.record.evaluation.divergence import find_final_values
 from experiments.record.provenance.settings import LABELS
 from experiments.record.reporting.setup import format_setup
 from experiments.runners.trainer import MODEL_WORKERS
@@ -170,15 +172,21 @@ class Result(AttributeHints, os.PathLike):
         return self._record.status["status"]
 
     def __getitem__(self, metric: str) -> float:
-        """Return the final value of a metric, such as ``result["eval/average/accuracy"]``."""
-        last = self.rows[-1]
+        """Return the final value of a metric, such as ``result["eval/average/accuracy"]``. It is NaN after a divergence."""
+        last = self._get_final_values()
         if metric not in last:
+            if self.rows and metric in self.rows[-1]:
+                raise KeyError(Directions.describe_unknown(metric))
             raise KeyError(f"This run has no metric {metric}. Available metrics: {', '.join(last)}.")
         return last[metric]
 
+    def _get_final_values(self) -> dict[str, Any]:
+        last = find_final_values(self.rows[-1] if self.rows else {}, self.status)
+        return Directions.read(self.config).drop_guesses(last)
+
     def keys(self) -> list[str]:
         """Return the names of the final metrics, so that ``dict(result)`` has them all."""
-        return list(self.rows[-1]) if self.rows else []
+        return list(self._get_final_values())
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.keys())
@@ -301,11 +309,10 @@ class Result(AttributeHints, os.PathLike):
     def _format_final_metrics(self) -> list[tuple[str, list[str]]]:
         """Return each metric's name with its values for the averaged model, the mean over workers and the worst worker."""
         prefix = "eval/average/"
-        names = [key.removeprefix(prefix) for key in self.rows[-1] if key.startswith(prefix)]
-        last = self.rows[-1]
+        texts = {key: f"{value:.4g}" for key, value in self._get_final_values().items()}
+        names = [key.removeprefix(prefix) for key in texts if key.startswith(prefix)]
         return [
-            (name, [f"{last.get(f'eval/{which}/{name}', torch.nan):.4g}" for which in ("average", "mean", "worst")])
-            for name in names
+            (name, [texts.get(f"eval/{which}/{name}", "–") for which in ("average", "mean", "worst")]) for name in names
         ]
 
     def _format_headline(self) -> str:

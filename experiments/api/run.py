@@ -497,8 +497,7 @@ def _train_and_record(
 def _warn_if_diverged(result: Result) -> None:
     if result.status == "diverged":
         name = f"The run with {result._axes}" if result._axes else "The run"
-        metrics = f"Its metrics are those of round {result['round']:.0f}." if result.rows else "It has no metrics."
-        log.warning("%s diverged. %s %s", name, metrics, result._record.reason.removeprefix("diverged: "))
+        log.warning("%s diverged: %s", name, result._record.reason.removeprefix("diverged: "))
 
 
 def _compose_run_config(options: Mapping[str, Any], objects: dict[str, Any], nodes: Mapping[str, Any]) -> RunConfig:

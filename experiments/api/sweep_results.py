@@ -28,7 +28,8 @@ class Results(AttributeHints, list[Result]):
 
     _default_hint = (
         "A sweep returns a list of runs. experiments.load(runs) is a DataFrame of their options and metrics, "
-        'experiments.compare(runs) a table and a figure, and min(runs, key=lambda run: run["eval/average/loss"]) the best run.'
+        "experiments.compare(runs) a table and a figure, and "
+        'min((run for run in runs if run.status == "done"), key=lambda run: run["eval/average/loss"]) the best run.'
     )
 
     def __init__(self, results: Sequence[Result], folder: Path, failures: Mapping[Path, str]) -> None:

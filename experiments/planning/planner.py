@@ -15,6 +15,7 @@ from experiments.planning.report import Plan
 from experiments.planning.search import Search
 from experiments.record.evaluation.directions import Directions
 from gossip.accumulation import batches_per_step
+from gossip.oracle.audit.verdict import audit_task
 from gossip.planning.ranking import get_family
 from graphs.design.hosts import message_delays
 
@@ -54,8 +55,8 @@ def plan(
     message_delays(cost.links, n, 0.0)  # raises if the links do not connect all hosts
     if config["accumulate"] > 1:
         cost = cost.with_batches(batches_per_step(built(config).task))
-    if guess := Directions.read(config).describe_guess(target.metric):
-        say(f"warning: {guess}")
+    Directions.read(config).require(target.metric)
+    audit_task(built(config).task, config["audit"])
     search = Search(cost, target, config["rounds"], config["seed"], local_steps, exchange=exchange, say=say)
     say("running pilots (short simulated runs) with exact averaging")
     search.exact(base)

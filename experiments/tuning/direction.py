@@ -21,7 +21,10 @@ class Direction(NamedTuple):
 def choose_direction(
     metric: str, configs: Collection[Mapping[str, Any]], methods: Collection[Sequence[str]], trials: Collection[str]
 ) -> Direction:
-    """Return the direction that the configs declare, else that of the stored `trials`, else that of the metric's name."""
+    """Return the direction that the configs declare, else that of the stored `trials`, else that of the metric's name.
+
+    Raises ValueError if only a guess is left.
+    """
     name = get_base_name(metric)
     declared = {each.grows(metric) for each in map(Directions.read, configs) if each.get_declared(metric) is not None}
     if len(declared) > 1:
@@ -29,14 +32,12 @@ def choose_direction(
     if declared:
         return Direction(declared.pop())
     by_name = Directions().grows(metric)
-    guess = Directions().describe_guess(metric)
     stored = _find_stored_direction(metric, methods, trials)
     if stored is None or stored == by_name:
-        summary = f"the search assumed that {'higher' if by_name else 'lower'} values of {name} are better"
-        return Direction(by_name, [Caveat(guess, summary)] if guess else [])
+        return Direction(Directions().require(metric))
     kept, other = (HIGHER, LOWER) if stored else (LOWER, HIGHER)
     fact = f"the search {'maximizes' if stored else 'minimizes'} {name}, as it did when it began"
-    if not guess:
+    if Directions().is_known(metric):
         fact += ", but the name suggests that this direction is wrong"
     warning = Caveat(f"{fact}. To reverse it, pass {other}={name}", fact)
     return Direction(stored, [warning], [format_override(kept, name)] if is_of_extreme_worker(metric) else [])

@@ -60,27 +60,35 @@ class Directions:
             return keys.higher_is_better(key)
         return declared
 
-    def describe_guess(self, key: str) -> str:
-        """Say which direction is assumed for a metric, or return "" if it is declared or clear from the name."""
-        return ". ".join(self.explain_guess(key) or ())
-
-    def explain_guess(self, key: str) -> tuple[str, str] | None:
-        """Return the fact and the advice of `describe_guess`, or None."""
+    def is_known(self, key: str) -> bool:
+        """Return whether a metric's direction is declared or clear from its name. Otherwise nothing may be selected by it."""
         is_ours = key in keys.AXES or key.startswith("eval/std/") or _RUN_STATISTICS.fullmatch(key)
-        grows, is_clear = read_direction(key)
-        if is_ours or is_clear or self.get_declared(key) is not None:
-            return None
-        name = get_base_name(key)
-        return (
-            f"{'higher' if grows else 'lower'} values of {name} are assumed to be better",
-            f"Declare it with {HIGHER}={name} or {LOWER}={name}",
-        )
+        return bool(is_ours) or read_direction(key)[1] or self.get_declared(key) is not None
+
+    def require(self, key: str) -> bool:
+        """Return whether higher values of a metric are better. Raise ValueError if that is unknown."""
+        if not self.is_known(key):
+            raise ValueError(f"{self.describe_unknown(key)}.")
+        return self.grows(key)
+
+    def drop_guesses(self, evaluation: Mapping[str, Any]) -> dict[str, Any]:
+        """Return an evaluation without the best and the worst worker of each metric whose direction is unknown."""
+        return {key: value for key, value in evaluation.items() if not is_of_extreme_worker(key) or self.is_known(key)}
+
+    @staticmethod
+    def describe_unknown(key: str) -> str:
+        return f"It is unknown whether higher or lower values of {get_base_name(key)} are better. {advise_on_direction(key)}"
 
     def describe_unused(self, recorded: Iterable[str]) -> str:
         """Name the declarations that match none of the recorded keys, or return "" if all match."""
         names = set(map(get_base_name, recorded))
         unused = sorted((self.higher | self.lower) - names)
         return f"a direction is declared for {', '.join(unused)}, but there is no such metric" if unused else ""
+
+
+def advise_on_direction(key: str) -> str:
+    name = get_base_name(key)
+    return f"Declare it with {HIGHER}={name} or {LOWER}={name}"
 
 
 def is_maximized(key: str, runs: Iterable[Any]) -> bool:

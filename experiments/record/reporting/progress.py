@@ -14,6 +14,7 @@ from typing import Any
 
 from experiments.record import lock, records
 from experiments.record.evaluation.directions import Directions
+from experiments.record.evaluation.divergence import find_final_values
 from experiments.record.evaluation.keys import tuning_metric
 from experiments.record.files import parse_json_object, read_regular_file
 from experiments.record.provenance.data_traits import Traits
@@ -103,7 +104,7 @@ def read(folder: Path) -> Progress:
     except (ValueError, TypeError) as error:
         return Progress(folder, "unreadable", None, {}, (), 0.0, 0.0, str(error))
     status = values["status"]
-    metrics = _read_last_evaluation(folder, merges=values.get("planned") is None)
+    metrics = find_final_values(_read_last_evaluation(folder, merges=values.get("planned") is None), status)
     if status == "running":
         if not is_alive(folder):
             status = "killed"
@@ -206,13 +207,18 @@ def _estimate_duration(run: Progress) -> float | None:
 
 
 def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:
-    """Return the metric's name and the runs that have it, sorted from best to worst. The default metric is `tuning_metric`."""
+    """Return the metric's name and the runs that have it, sorted from best to worst.
+
+    The default metric is `tuning_metric`. No run is returned if its direction is unknown.
+    """
     names = dict.fromkeys(key for run in runs for key in list_selectable(run.metrics, run._traits))
     metric = metric or tuning_metric(names, personalized=any(run.personalized for run in runs))
     measured = [run for run in runs if not math.isnan(run.metrics.get(metric, math.nan))]
     declared = (run._directions for run in runs if run._directions.get_declared(metric) is not None)
-    grows = next(declared, Directions()).grows(metric)
-    return metric, sorted(measured, key=lambda run: run.metrics[metric], reverse=grows)
+    directions = next(declared, Directions())
+    if not directions.is_known(metric):
+        return metric, []
+    return metric, sorted(measured, key=lambda run: run.metrics[metric], reverse=directions.grows(metric))
 
 
 def summarize_progress(runs: Sequence[Progress]) -> str:

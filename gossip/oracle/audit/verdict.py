@@ -14,7 +14,6 @@ from gossip.oracle._probing import uncompiled
 from gossip.oracle.audit.comparison import Comparison, Differs
 from gossip.oracle.audit.interruptions import Overdue, passing_on_signals
 from gossip.oracle.audit.isolation import restoring_globals
-from gossip.utils.caveat import Caveat
 from gossip.utils.once import in_trial
 
 log = logging.getLogger(__name__)
@@ -34,7 +33,7 @@ TOO_LARGE = Verdict("skipped", f"the model has more than {LARGEST >> 20} MiB; au
 
 
 def audit_task(task: Any, audit: bool | str) -> Verdict:
-    """Audit a task's model as the option `audit` asks, and log a difference as a caveat."""
+    """Audit a task's model as the option `audit` asks, and raise ValueError if it differs from a plain loop."""
     if audit not in (True, False, "auto"):
         raise ValueError(f"audit must be True, False or 'auto', got {audit!r}")
     if not audit:
@@ -42,8 +41,8 @@ def audit_task(task: Any, audit: bool | str) -> Verdict:
     audit_model = getattr(getattr(task, "__self__", task), "_audit_model", None)  # `task.gradient` is a task too
     verdict = audit_model(audit != "auto") if audit_model else Verdict("skipped", "the task computes its own gradients")
     if verdict.status == "failed":
-        log.warning(Caveat(verdict.reason, "the simulated model differs from a plain loop"))
-    elif verdict.status == "skipped" and (audit != "auto" or verdict.reason.startswith(_NO_LOOP)):
+        raise ValueError(f"{verdict.reason} To simulate it anyway, pass audit=false, or audit=False in Python.")
+    if verdict.status == "skipped" and (audit != "auto" or verdict.reason.startswith(_NO_LOOP)):
         log.warning("The model was not audited: %s.", verdict.reason)
     return verdict
 

@@ -1,6 +1,7 @@
 """Every way to simulate a user's model audits it, and records the verdict."""
 
 import pickle
+import re
 from functools import partial
 
 import pytest
@@ -10,7 +11,7 @@ from torch import nn
 import experiments
 import gossip
 import graphs
-from experiments.compare import compare
+from experiments import tune
 from experiments.data.models.graph_models import gcn
 from experiments.data.partition import iid
 from experiments.data.tasks import own
@@ -21,7 +22,6 @@ from experiments.record import records
 from gossip.oracle.audit import comparison, verdict
 from graphs.pyg import import_pyg
 from tests.support.audited_layers import Annealed, Logging, Masked, X, Y, build
-from tests.support.command import here  # noqa: F401
 
 pytestmark = pytest.mark.integration
 DIFFERS = "differs from a plain loop"
@@ -38,13 +38,16 @@ def read(result):
 @pytest.mark.parametrize(
     "options", [{}, {"algorithm": "choco", "dtype": "float64"}, {"algorithm": "adpsgd", "cost": "stragglers"}]
 )
-def test_failed_audit_is_recorded_and_changes_no_result(options):
+def test_a_failed_audit_refuses_the_run(options):
     model = nn.Sequential(nn.Dropout(), build(Annealed))
-    audited, unaudited = run(model, **options), run(model, audit=False, **options)
-    assert read(audited).startswith("failed")
-    assert "'1.2' (Annealed) changes 'temperature'" in read(audited)
-    assert read(unaudited) == "skipped: audit=false"
-    assert torch.equal(audited.models, unaudited.models)
+    with pytest.raises(ValueError, match=r"'1.2' \(Annealed\) changes 'temperature'.*audit=false"):
+        run(model, **options)
+    assert read(run(model, audit=False, **options)) == "skipped: audit=false"
+
+
+def test_an_audit_changes_no_result():
+    model = nn.Sequential(nn.Dropout(), build(Logging))
+    assert torch.equal(run(model).models, run(model, audit=False).models)
 
 
 def test_built_in_and_large_models_are_audited_only_on_request(monkeypatch):
@@ -52,14 +55,16 @@ def test_built_in_and_large_models_are_audited_only_on_request(monkeypatch):
     assert read(run(build(Logging))).startswith("passed")
     monkeypatch.setattr(verdict, "LARGEST", 100)
     assert "audit=true forces" in read(run(partial(build, Masked)))
-    assert read(run(partial(build, Masked), audit=True)).startswith("failed")
+    with pytest.raises(ValueError, match=DIFFERS):
+        run(partial(build, Masked), audit=True)
     with pytest.raises(ValueError, match="audit='always' is not one of"):
         run("mlp", audit="always")
 
 
 def test_factory_that_takes_a_plain_backbone_is_audited():
     factory = partial(lambda backbone: nn.Sequential(backbone, Annealed()), nn.Linear(8, 3))
-    assert read(run(factory)).startswith("failed")
+    with pytest.raises(ValueError, match=DIFFERS):
+        run(factory)
 
 
 def test_error_in_the_audit_does_not_end_the_run(monkeypatch):
@@ -76,15 +81,15 @@ def test_audit_that_cannot_finish_says_so(monkeypatch, caplog):
     assert "was not audited" in caplog.text
 
 
-def test_simulate_warns_of_a_hook_however_the_task_got_its_model(caplog):
+def test_simulate_refuses_a_hook_however_the_task_got_its_model():
     hooked = nn.Linear(64, 10)
     hooked.weight.register_hook(torch.tril)
     built = own.of(partial(build, Masked), (X, Y), (X, Y), 2)
     for task in (pickle.loads(pickle.dumps(built)), built, digits(n=2, partition=iid, model=hooked)):
-        for audit in (False, "auto", "auto"):
-            caplog.clear()
-            list(gossip.simulate(task, gossip.DPSGD(), graphs.complete(2), 1, audit=audit))
-            assert ("has a hook" in caplog.text) == bool(audit)
+        list(gossip.simulate(task, gossip.DPSGD(), graphs.complete(2), 1, audit=False))
+        for _ in range(2):
+            with pytest.raises(ValueError, match="has a hook"):
+                list(gossip.simulate(task, gossip.DPSGD(), graphs.complete(2), 1))
 
 
 TASK = """
@@ -102,11 +107,12 @@ train = test = torch.randn(16, 4), torch.arange(16) % 2
 """
 
 
-def test_caveat_of_a_sweep_reaches_compare(here, tmp_path):  # noqa: F811
+def test_a_search_is_refused_before_its_first_trial(tmp_path, capsys):
     (tmp_path / "counting.py").write_text(TASK)
-    sweep = "-m task=python partition=iid n=2 rounds=2 track=off hydra/launcher=basic hydra.sweep.dir=s"
-    here(*sweep.split(), f"task.path={tmp_path}/counting.py", "algorithm=dpsgd,allreduce")
-    assert f"all rows: the simulated model {DIFFERS}" in str(compare("s"))
+    options = f"task=python task.path={tmp_path}/counting.py partition=iid n=2 rounds=2 out={tmp_path}"
+    assert tune.main(["over={optimizer.lr: [0.1, 0.2]}", *options.split()], print) == 2
+    assert DIFFERS in capsys.readouterr().err
+    assert not (tmp_path / "trials.jsonl").exists()
 
 
 class OnGraph(nn.Module):
@@ -137,9 +143,14 @@ class RequiresMode(OnGraph):
 )
 def test_node_task_is_audited_and_keeps_its_result(make, expected):
     model = make()
-    audited, unaudited = (
-        experiments.run(Nodes(load("KarateClub"), 3, model), rounds=2, audit=audit, folder=None, progress=False)
-        for audit in ("auto", False)
-    )
+
+    def train(audit):
+        return experiments.run(Nodes(load("KarateClub"), 3, model), rounds=2, audit=audit, folder=None, progress=False)
+
+    if "head.2" in expected:
+        with pytest.raises(ValueError, match=re.escape(expected)):
+            train("auto")
+        return
+    audited, unaudited = train("auto"), train(False)
     assert expected in read(audited)
     assert torch.equal(audited.models, unaudited.models)

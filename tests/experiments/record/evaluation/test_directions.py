@@ -1,4 +1,4 @@
-"""Every verdict follows the declared direction of a metric, and says so if it has to assume one."""
+"""Every verdict follows the declared direction of a metric, and nothing is selected by a guess."""
 
 import json
 import math
@@ -42,15 +42,14 @@ FIT = "eval/average/fit"
 def test_words_count_anywhere_in_a_name(names, grows, is_clear):
     for name in names.split():
         assert Directions().grows(f"eval/mean/{name}") == grows, name
-        assert bool(Directions().describe_guess(f"eval/mean/{name}")) != is_clear, name
+        assert Directions().is_known(f"eval/mean/{name}") == is_clear, name
 
 
-def test_standings_take_a_direction_or_name_the_assumed_one(caplog):
+def test_standings_need_a_direction():
     scores = {"low": {"fit": {"0": 0.1}}, "high": {"fit": {"0": 0.9}}}
     assert rank_entries(scores, "fit", maximize=True)[0].name == "high"
-    assert not caplog.text
-    assert rank_entries(scores, "fit")[0].name == "low"
-    assert "assumes maximize=False" in caplog.text
+    with pytest.raises(ValueError, match="maximize="):
+        rank_entries(scores, "fit")
 
 
 def write_runs(folder, *declared, seeds=range(3), status="done"):
@@ -76,18 +75,32 @@ def test_compare_follows_the_declaration(is_stored, tmp_path):
     assert winner["runs"] == 3
     assert winner["round to 0.45"].mean == pytest.approx(5, abs=0.01)
     assert winner["eval/worst/fit"].mean == pytest.approx(0.8)
-    assert "assumed" not in str(result)
+    assert "unknown" not in str(result)
     assert not any("worse" in note for note in result.notes)
     assert compare(tmp_path, tuned="optimizer.lr", **options).rows[0][FIT].mean == pytest.approx(0.9)
 
 
-def test_compare_names_its_assumption_and_a_misspelt_declaration(tmp_path):
+@pytest.mark.parametrize(
+    "options", [{"tuned": "optimizer.lr"}, {"target": 0.5}, {"best": True}, {"plot": "pareto"}, {"y": "eval/worst/fit"}]
+)
+def test_compare_selects_nothing_by_a_guess(options, tmp_path):
     write_runs(tmp_path)
-    assert "lower values of fit are assumed" in compare(tmp_path, figure=False).table("markdown")
+    with pytest.raises(ValueError, match="higher_is_better=fit or lower_is_better=fit"):
+        compare(tmp_path, figure=False, **options)
+
+
+def test_compare_shows_an_undeclared_metric_unranked_and_names_a_misspelt_declaration(tmp_path):
+    write_runs(tmp_path)
+    result = compare(tmp_path, figure=False, baseline="0.3")
+    assert [row[FIT].mean for row in result.rows] == pytest.approx([0.3, 0.9])
+    assert best(result.rows, FIT) == set()
+    assert "fit is not ranked" in result.table("markdown")
+    assert not any("significantly" in note or "worse" in note for note in result.notes)
+    assert progress.rank_runs(progress.Watcher(tmp_path).scan()) == (FIT, [])
     said = []
     assert main([str(tmp_path), "out=null", "higher_is_better=[fit,fti]"], said.append) == 0
     assert "note: a direction is declared for fti, but there is no such metric" in said
-    assert "assumed" not in "".join(said)
+    assert "unknown" not in "".join(said)
 
 
 def test_runs_that_disagree_need_a_decision(tmp_path):
@@ -130,10 +143,12 @@ def read_rate(folder):
     return float((folder / "all.yaml").read_text().rpartition("optimizer.lr=")[2])
 
 
-def test_tune_states_its_assumption_and_reuses_its_trials_after_a_declaration(tmp_path):
-    assert "warning: lower values of fit are assumed" in search(tmp_path, f"metric={FIT}")
+def test_tune_needs_a_direction_and_reuses_its_trials_after_another(tmp_path, capsys):
+    assert tune.main(["over={optimizer.lr: [0.001, 0.3]}", *TASK, f"metric={FIT}", f"out={tmp_path}"], print) == 2
+    assert "higher_is_better=fit or lower_is_better=fit" in capsys.readouterr().err
+    assert not (tmp_path / "trials.jsonl").exists()
+    search(tmp_path, f"metric={FIT}", "lower_is_better=fit")
     assert read_rate(tmp_path) == 0.001
-    assert "caveat: the search assumed" in (tmp_path / "all.yaml").read_text()
     trials = (tmp_path / "trials.jsonl").read_text()
     assert "choose by the highest" in search(tmp_path, f"metric={FIT}", "higher_is_better=fit")
     assert read_rate(tmp_path) == 0.3

@@ -59,7 +59,17 @@ def test_values_equal_those_of_the_averaged_model_in_plain_torch():
 def test_metric_of_an_unknown_direction_gets_a_note():
     result = experiments.run(make_model, *DATA, evaluate_with=lambda model, task: {"sharpness": 1.0}, **QUIET)
     (note,) = records.read(result.folder).notes
-    assert note.text.startswith("lower values of sharpness are assumed to be better")
+    assert note.text.startswith("sharpness has no known direction")
+    assert "eval/worst/sharpness" not in dict(result)
+    with pytest.raises(KeyError, match="lower_is_better=sharpness"):
+        result["eval/worst/sharpness"]
+
+
+def test_the_best_model_is_not_chosen_by_a_guess():
+    options = {"evaluate_with": lambda model, task: {"sharpness": 1.0}, "keep_best": "sharpness", **QUIET}
+    with pytest.raises(ValueError, match="higher_is_better=sharpness"):
+        experiments.run(make_model, *DATA, **options)
+    assert experiments.run(make_model, *DATA, lower_is_better="sharpness", **options)["eval/worst/sharpness"] == 1
 
 
 @pytest.mark.parametrize(
