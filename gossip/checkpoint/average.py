@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip.checkpoint.lazy import CHUNK, LazyTensor, load_tensors
+from gossip.checkpoint.migrations import VERSION, find_buffer_rule, read_unnamed_models
 from gossip.devices import widest
 from gossip.state import average
 from gossip.state.average import SINGULAR
@@ -88,21 +89,16 @@ def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> 
 
     if table.get("models"):
         return mean(read(table["models"]))
-    # Earlier versions do not record which leaf holds the models, so the algorithm is recognised by its leaves.
-    if {"w", "z"} <= leaves.keys():  # push-sum
-        return mean(x / w for x, w in zip(read("x"), read("w")))
-    if leaves.get("told") or not leaves.get("digit", 1):  # EF-DPSGD, CECA
-        return mean(read("hat"))
-    return mean(read("x"))
+    return mean(read_unnamed_models(leaves, read))
 
 
 def average_buffers(
-    buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None = None, *, version: int | None = None
+    buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None = None, *, version: int = VERSION
 ) -> dict[str, Tensor]:
     """Return the average of each buffer over the workers. A buffer that cannot be averaged takes the first worker's value.
 
     Running variances include how much the workers' running means differ. The workers' `weights` are equal by default.
-    `version` is that of a migrated checkpoint, which keeps the rules of its release.
+    `version` is that of the checkpoint, which keeps the rules under which it was saved.
 
     >>> average_buffers({"running_mean": torch.tensor([[-2.0], [2.0]]), "running_var": torch.ones(2, 1)})
     {'running_mean': tensor([0.]), 'running_var': tensor([5.])}
@@ -110,8 +106,8 @@ def average_buffers(
     if weights is not None:
         buffers = {name: list(compress(values, weights)) for name, values in buffers.items()}
         weights = list(filter(None, weights))
-    if version is not None and version <= 8:
-        return _average_as_version_8(buffers, weights)
+    if rule := find_buffer_rule(version):
+        return rule(buffers, weights, mean)
     workers = [dict(zip(buffers, values)) for values in zip(*buffers.values())]
     if len(workers) <= 1:  # Pooling would round a single worker's variance.
         return {name: load_tensors(values[0]).clone() for name, values in buffers.items()}
@@ -125,24 +121,6 @@ def average_buffers(
     return {name: result[name] if name in result else load_tensors(first).clone() for name, first in workers[0].items()}
 
 
-def _average_as_version_8(buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None) -> dict[str, Tensor]:
-    """Average masks too, and pool every name that ends in running_var, so that a stored checkpoint exports the same bits."""
-    result = {}
-    for name, values in buffers.items():
-        first = load_tensors(next(iter(values)))
-        means = buffers.get(name.removesuffix("var") + "mean")
-        can_average = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
-        if not can_average or any(tuple(other.shape) != first.shape for other in values):
-            result[name] = first.clone()
-        elif name.endswith("running_var") and means is not None:
-            local_means = torch.stack(load_tensors(list(means))).double()
-            spread = mean((local_means - mean(local_means, weights)).square(), weights)
-            result[name] = (mean(values, weights) + spread).to(first.dtype)
-        else:
-            result[name] = mean(values, weights)
-    return result
-
-
 def average_values(values: Sequence[Any]) -> Tensor:
     """Return the mean of one parameter over several workers, or the first worker's value if it is not floating-point."""
     if values[0].dtype.is_floating_point:
@@ -151,7 +129,7 @@ def average_values(values: Sequence[Any]) -> Tensor:
 
 
 def average_modules(
-    workers: Sequence[Mapping[str, Mapping[str, Any]]], *, version: int | None = None
+    workers: Sequence[Mapping[str, Mapping[str, Any]]], *, version: int = VERSION
 ) -> dict[str, dict[str, Any]]:
     """Return the averaged state dict of each module that all workers have, following the rules of `average_buffers`.
 

@@ -2,13 +2,10 @@
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
-import torch
 from torch import Tensor, nn
-
-from gossip.checkpoint.lazy import compute_contiguous_strides
 
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 
@@ -93,22 +90,6 @@ def _find_shard_offset(p: Any) -> list[int] | None:
         elif not placement.is_replicate():
             return None
     return offset
-
-
-def infer_description(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
-    """Build the model description for a worker in a version 2 checkpoint, which holds only parameter names and shapes.
-
-    A parameter's strides are taken from its optimizer state, such as its momentum.
-    """
-    parameters = []
-    for i, (name, shape) in enumerate(zip(worker["names"], worker.get("shapes", ()))):
-        if (name or f"parameter {i}") not in worker.get("frozen", ()):
-            moments = [v for v in worker.get("state", {}).get(i, {}).values() if getattr(v, "shape", None) == shape]
-            strides = moments[0].stride() if moments else compute_contiguous_strides(shape)
-            parameters.append(
-                {"name": name, "keys": [strip_wrappers(name)], "shape": shape, "strides": strides, "dtype": dtype}
-            )
-    return {"parameters": parameters, "buffers": {}}
 
 
 def view_parameters(rows: Tensor, parameters: list[dict[str, Any]]) -> list[Tensor]:

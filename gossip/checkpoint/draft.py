@@ -93,7 +93,7 @@ def remove_abandoned_drafts(path: Path) -> bool:
 
 
 def _list_drafts(path: Path) -> list[Path]:
-    pattern = re.compile(rf"{re.escape(path.name)}(\.[0-9a-f]{{12}})?\.part")  # names had no token before 0.4.0
+    pattern = re.compile(rf"{re.escape(path.name)}(\.[0-9a-f]{{12}})?\.part")
     return [each for each in path.parent.iterdir() if pattern.fullmatch(each.name)]
 
 

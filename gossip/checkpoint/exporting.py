@@ -20,10 +20,11 @@ from gossip.checkpoint.average import (
     list_workers,
     weigh_buffers,
 )
-from gossip.checkpoint.description import describe_model, infer_description, strip_wrappers, view_parameters
+from gossip.checkpoint.description import describe_model, strip_wrappers, view_parameters
 from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.live_files import find_worker, list_live_files, merge_live_tables, name_live_file
+from gossip.checkpoint.migrations import get_saved_version, infer_description
 from gossip.checkpoint.schema import DIGESTED, CheckpointError, digest_beginning, explain_load_errors, hash_tensor
 from gossip.checkpoint.state import split_optimizers
 from gossip.state.layout import Layout
@@ -155,7 +156,7 @@ def _find_registered(optimizers: list[list[dict[str, Any]]], name: str) -> dict[
 def _build_registered(table: dict[str, Any], name: str, model: nn.Module | None, worker: int | None) -> dict[str, Any]:
     """Build the state dict of a module that was passed to `register_state`, averaged or for one worker."""
     saved = [table["workers"][row]["registered_modules"] for row in _choose_rows(table, worker)]
-    weights = average_modules([{name: modules[name]} for modules in saved], version=table.get("migrated_from"))[name]
+    weights = average_modules([{name: modules[name]} for modules in saved], version=get_saved_version(table))[name]
     if model is None:
         return weights
     _warn_of_supplied(model, weights, table)
@@ -264,7 +265,7 @@ def _join_rows(
         buffers = average_buffers(
             _collect_buffers(table, list(layout["buffers"]), source_rows),
             list(filter(None, buffer_weights)),
-            version=table.get("migrated_from"),
+            version=get_saved_version(table),
         )
         if is_average:  # prefer the buffers with which the run evaluated its model
             buffers |= {name: b for name, b in table.get("average_buffers", {}).items() if name in buffers}
@@ -313,7 +314,7 @@ def _warn_of_missing(weights: dict[str, Tensor], table: dict[str, Any]) -> None:
     first = table.get("workers", [table])[0]
     model_keys = set((first.get("layout") or {}).get("keys", ()))
     missing = sorted(model_keys - weights.keys())
-    has_unnamed_buffers = not first.get("layout") and first.get("buffers")  # as in earlier versions
+    has_unnamed_buffers = not first.get("layout") and first.get("buffers")
     if "workers" in table and not model_keys and not first.get("buffers"):
         log.warning(
             "wrap did not get model=, so the export lacks frozen parameters and buffers, such as BatchNorm statistics, if the "

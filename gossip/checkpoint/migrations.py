@@ -72,18 +72,22 @@ runs with faults, and `gossip_ledger` to a wrapped worker. Without it, the meter
 also have `missed_steps` once a worker has been absent, and their timeline has `paused` while an idle worker is paused.
 
 Version 20 names the classes in `run` by the modules of 0.21.0.
+
+The note of `rotation.py` has its own version. Version 2 added that field and `inode`, which is unknown in version 1.
 """
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
-from gossip.checkpoint.schema import drop_former_scratch
+from gossip.checkpoint.description import strip_wrappers
+from gossip.checkpoint.lazy import compute_contiguous_strides, load_tensors, map_tensors
+from gossip.checkpoint.schema import explain_load_errors
+from gossip.state.average import SINGULAR
 
 VERSION = 20
 
@@ -97,9 +101,55 @@ def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
         new |= {"run": {}, "workers": [upgrade_state_dict(worker) for worker in table["workers"]]}
     if table["version"] == 1 and "trace" in table:
         new["trace"] = table["trace"] | {"_since": [math.inf] * len(table["trace"]["steps"])}
+    if "steps" in new.get("trace", ()):
+        new["trace"] = {"_answered": [0.0] * len(new["trace"]["steps"])} | new["trace"]
     if table["version"] == 2 and "workers" in table:
         new["workers"] = map_tensors(_restore_axes, table["workers"])
     return new
+
+
+def get_saved_version(table: Mapping[str, Any]) -> int:
+    """Return the version in which a checkpoint was written."""
+    return table.get("migrated_from", VERSION)
+
+
+def must_be_sealed(table: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint, as it is in its file, has to match a checksum."""
+    return table["version"] > 1 or "seal" in table
+
+
+def predates_notes(table: Mapping[str, Any]) -> bool:
+    """Return whether a file's content is a checkpoint from before the notes of `rotation`."""
+    return "n" in table and table["version"] <= 5
+
+
+def names_its_run(table: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint has the settings of its run. One that lacks them may continue any run, also of the command."""
+    return get_saved_version(table) > 1
+
+
+def upgrade_identity(table: Mapping[str, Any], current: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the settings of a wrapped run's checkpoint, with the `current` ones where it could not know them."""
+    if not names_its_run(table):
+        return current
+    if (table["run"].get("compressor"), current.get("compressor")) == ("None", "Identity()"):
+        return table["run"] | {"compressor": "Identity()"}  # saved before its algorithm took a compressor
+    return table["run"]
+
+
+def lists_frozen(version: int) -> bool:
+    """Return whether a worker's state tells which of the optimizer's parameters were outside its row."""
+    return version >= 3
+
+
+def reserves_sharded(version: int) -> bool:
+    """Return whether `sharded` among a checkpoint's extras is a flag of `gossip.save`, and not an extra like any other."""
+    return version >= 3
+
+
+def has_training_mode(version: int) -> bool:
+    """Return whether a model was saved in training mode. Otherwise only the script knows in which mode to load it."""
+    return version >= 10
 
 
 def _restore_axes(tensor: Tensor) -> Tensor:
@@ -125,6 +175,23 @@ def upgrade_state_dict(saved: Mapping[str, Any]) -> dict[str, Any]:
     return saved["inner"] | gossip_fields | {"gossip_version": 1}
 
 
+def upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a checkpoint with the tensors of an earlier version converted to those that the state's `nodes` need."""
+    needed = {name: node for name, node in nodes.items() if isinstance(node, Tensor)}
+    with explain_load_errors("leaves"):
+        local_steps = table.get("local_steps", 1)
+        version = get_saved_version(table)
+        leaves = upgrade_leaves(table["leaves"], needed, version, table["round"] * local_steps, local_steps)
+        if min(version, table.get("version", VERSION)) < 5:
+            leaves = _drop_step_counts(leaves, table["plain"])
+        return table | {"leaves": leaves}
+
+
+def drop_former_scratch(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:
+    """Remove the tensor r from saved state unless it is `needed`. Earlier versions saved CHOCO's temporary x − x̂ as r."""
+    return {name: leaf for name, leaf in saved.items() if name not in ("r", "state.r") or name in needed}
+
+
 def upgrade_leaves(
     saved: Mapping[str, Any], needed: Mapping[str, Any], version: int, steps: int = 0, local_steps: int = 1
 ) -> dict[str, Any]:
@@ -143,7 +210,7 @@ def upgrade_leaves(
     return leaves | {prefix + name: leaf for name, leaf in state.items()}
 
 
-def drop_step_counts(leaves: Mapping[str, Any], plain: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_step_counts(leaves: Mapping[str, Any], plain: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the optimizers' step counters (the leaves "made") from the state tensors of versions 1 to 4.
 
     No information is lost, because a worker that had not stepped has buffers of zeros.
@@ -178,3 +245,53 @@ def resend(run: Any, parts: tuple[Tensor, ...], version: int) -> None:
         run.state = state
     else:
         run.resend(parts)
+
+
+def infer_description(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
+    """Build the model description for a worker in a version 2 checkpoint, which holds only parameter names and shapes.
+
+    A parameter's strides are taken from its optimizer state, such as its momentum.
+    """
+    parameters = []
+    for i, (name, shape) in enumerate(zip(worker["names"], worker.get("shapes", ()))):
+        if (name or f"parameter {i}") not in worker.get("frozen", ()):
+            moments = [v for v in worker.get("state", {}).get(i, {}).values() if getattr(v, "shape", None) == shape]
+            strides = moments[0].stride() if moments else compute_contiguous_strides(shape)
+            parameters.append(
+                {"name": name, "keys": [strip_wrappers(name)], "shape": shape, "strides": strides, "dtype": dtype}
+            )
+    return {"parameters": parameters, "buffers": {}}
+
+
+def read_unnamed_models(leaves: Mapping[str, Any], read: Callable[[str], Iterable[Tensor]]) -> Iterable[Tensor]:
+    """Return the models of a checkpoint that does not say which leaf holds them. `read` yields the rows of a leaf."""
+    if {"w", "z"} <= leaves.keys():  # push-sum
+        return (x / w for x, w in zip(read("x"), read("w")))
+    if leaves.get("told") or not leaves.get("digit", 1):  # EF-DPSGD, CECA
+        return read("hat")
+    return read("x")
+
+
+def find_buffer_rule(version: int) -> Callable[..., dict[str, Tensor]] | None:
+    """Return the function with which a version averaged buffers, or None if it used today's rules."""
+    return _average_as_version_8 if version <= 8 else None
+
+
+def _average_as_version_8(
+    buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None, mean: Callable[..., Tensor]
+) -> dict[str, Tensor]:
+    """Average masks too, and pool every name that ends in running_var, so that a stored checkpoint exports the same bits."""
+    result = {}
+    for name, values in buffers.items():
+        first = load_tensors(next(iter(values)))
+        means = buffers.get(name.removesuffix("var") + "mean")
+        can_average = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
+        if not can_average or any(tuple(other.shape) != first.shape for other in values):
+            result[name] = first.clone()
+        elif name.endswith("running_var") and means is not None:
+            local_means = torch.stack(load_tensors(list(means))).double()
+            spread = mean((local_means - mean(local_means, weights)).square(), weights)
+            result[name] = (mean(values, weights) + spread).to(first.dtype)
+        else:
+            result[name] = mean(values, weights)
+    return result

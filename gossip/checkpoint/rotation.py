@@ -2,7 +2,7 @@
 
 A checkpoint that is saved with `keep` has a note in the comment of its zip archive, which is read without loading the file.
 The note holds the name under which the file was saved, and two facts about the numbered files that their own notes cannot hold.
-It has its own `version`. Version 2 added that field and `inode`, which is read as unknown from a note of version 1.
+It has its own `version`.
 """
 
 import hashlib
@@ -16,12 +16,12 @@ from typing import IO, NamedTuple
 
 import torch
 
+from gossip.checkpoint.migrations import predates_notes
 from gossip.utils.once import warn_once
 
 log = logging.getLogger("gossip")
 _END_RECORD = 22  # bytes at the end of a zip archive without a comment; the last two are the comment's length
 _TAIL = 1 << 16  # bytes at the end of an archive that identify it, as they hold the checksums of its entries
-_LAST_VERSION_WITHOUT_NOTES = 5
 _NOTE_VERSION = 2
 
 
@@ -169,12 +169,11 @@ def _is_copy(file: _File, newest: _File | None) -> bool:
 
 
 def _was_rotated_without_notes(name: Path, file: _File, newest: _File | None) -> bool:
-    """Return whether a numbered file is a checkpoint that an earlier release rotated, before checkpoints had notes."""
+    """Return whether a numbered file is a previous checkpoint whose format has no notes."""
     if newest is None or newest.note is not None or file.status.st_mtime_ns > newest.status.st_mtime_ns:
         return False
     try:
-        table = torch.load(name, map_location="meta", weights_only=True)
-        return "n" in table and table["version"] <= _LAST_VERSION_WITHOUT_NOTES
+        return predates_notes(torch.load(name, map_location="meta", weights_only=True))
     except Exception:  # the user's file may hold anything
         return False
 

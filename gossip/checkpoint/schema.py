@@ -1,7 +1,7 @@
 """Validates checkpoints: all fields are present and valid, and nothing has changed since the checkpoint was saved."""
 
 import hashlib
-from collections.abc import Callable, Container, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,11 +17,6 @@ DIGESTED = (
 
 class CheckpointError(ValueError):
     """A file is not a checkpoint, is damaged, or belongs to another run. The message names the field and both values."""
-
-
-def drop_former_scratch(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:
-    """Remove the tensor r from saved state unless it is `needed`. Earlier versions saved CHOCO's temporary x − x̂ as r."""
-    return {name: leaf for name, leaf in saved.items() if name not in ("r", "state.r") or name in needed}
 
 
 @contextmanager

@@ -48,7 +48,7 @@ class WorkerState:
         worker: the id of the worker that it belongs to; None if any worker may load it.
         optimizers: the algorithm's own optimizers by name, each as [buffers, options].
         names, shapes: the names and shapes of the optimizer's parameters, in its order. Unknown names are empty.
-        layout: how the row and the buffers make up the model, see `gossip.checkpoint.description`; None in earlier versions.
+        layout: how the row and the buffers make up the model, see `gossip.checkpoint.description`; None if it is unknown.
         buffers: the model's buffers; None if they were not saved.
         frozen: digests of the parameters outside the row; empty for those that are saved.
         in_flight: the message that was sent and not applied yet, under `overlap`.
@@ -56,7 +56,7 @@ class WorkerState:
         meter: messages and bits by edge; None leaves the meter as it is.
         unmixed: the number of local steps that no message has carried yet.
         skipped: the number of local steps that were skipped because of an overflow.
-        last_step: the norm of the last update, against which writes to the weights are measured; infinite in earlier versions.
+        last_step: the norm of the last update, against which writes to the weights are measured; infinite if it is unknown.
         version: the version of the format in which the state was saved.
         changed_parameters: the model's parameters outside the row that have changed since `wrap`, by name.
         registered_modules: the state dicts of the modules of `register_state`, by name; None leaves the modules as they are.

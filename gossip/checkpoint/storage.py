@@ -11,7 +11,7 @@ from gossip.checkpoint import archive
 from gossip.checkpoint.draft import remove_abandoned_drafts, replace_atomically
 from gossip.checkpoint.extras import convert_extras, decode_objects, encode_objects
 from gossip.checkpoint.lazy import load_tensors, merge_parts
-from gossip.checkpoint.migrations import VERSION, upgrade_table
+from gossip.checkpoint.migrations import VERSION, must_be_sealed, upgrade_table
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_unless_sealed
 from gossip.checkpoint.writer import Writer
 
@@ -179,7 +179,7 @@ def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
     with explain_load_errors("table"):
         if lazy and identity in verified_files:
             table.pop("seal", None)
-        elif version > 1 or "seal" in table:
+        elif must_be_sealed(table):
             refuse_unless_sealed(table, path)
             if is_settled:
                 verified_files.append(identity)

@@ -107,11 +107,8 @@ class Problem:
     2.5
     """
 
-    # Pickles of earlier releases lack these attributes.
     _sample_counts: Tensor | None = None
     _batch: int | None = None
-    _worker_starts: Tensor | None = None
-    _draw_watch = _DrawWatch()
     _measured_objective: Objective | None = None
 
     def __init__(

@@ -27,7 +27,7 @@ _ELEMENTS = 1 << 18  # of all workers' rows
 
 
 class Finding(enum.Enum):
-    """Whether the trials have found a difference, and if the first small ones did, which are all that 0.14.0 made."""
+    """Whether the trials have found a difference, and if the first small ones did."""
 
     NOTHING = enum.auto()
     AT_ONCE = enum.auto()

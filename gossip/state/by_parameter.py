@@ -47,7 +47,8 @@ _ELEMENT_WISE = (
 class ByParameter(ByShape):
     """A `ByShape` whose `matrices` steps all parameters.
 
-    `corrected` tells whether 0.14.0 stepped them differently, and `for_decay` whether only exempt parameters call for it.
+    `corrected` tells whether the first small trials alone would step them otherwise,
+    and `for_decay` whether only exempt parameters call for it.
     """
 
     corrected: bool = dataclasses.field(default=False, kw_only=True, repr=False)

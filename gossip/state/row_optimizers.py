@@ -367,7 +367,7 @@ class RowOptimizers(LocalOptimizer):
             tensors = self.tensors | tensors
         for name, tensor in tensors.items():
             device = self._blanks[name].device
-            if isinstance(self.optimizer, RowsByShape):  # before 0.15.0, its buffers had the dtype of the rows
+            if isinstance(self.optimizer, RowsByShape):  # see `select_needed_buffers`
                 tensor = tensor.to(self._blanks[name].dtype)
             self._stacks[name] = tensor.to(device) if tensor.ndim else tensor.to(device).repeat(self.m)
         for row, (saved, options) in enumerate(zip(saved_rows, self._get_options(range(self.m)), strict=True)):

@@ -175,7 +175,7 @@ class LiveManager(Manager):
             )
         if self._refuses_steps:
             self.refuse_inside_average("step()")
-        elif self._inside_average:  # that of an integration, where programs of earlier releases may step
+        elif self._inside_average:  # that of an integration
             self.row.warn_once(
                 "step() was called inside average_model(). It updates this worker's own weights, and the model shows those "
                 "for the rest of the block. Leave the block first."

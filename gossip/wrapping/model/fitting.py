@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossip.checkpoint.description import infer_description, strip_wrappers, view_parameters
+from gossip.checkpoint.description import strip_wrappers, view_parameters
 from gossip.checkpoint.lazy import map_tensors
-from gossip.checkpoint.migrations import upgrade_leaves
+from gossip.checkpoint.migrations import infer_description, lists_frozen, upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model.model_row import ModelRow
@@ -89,7 +89,7 @@ def find_saved_row(state: WorkerState, row: ModelRow) -> list[Tensor] | None:
     """
     names = [name or f"parameter {i}" for i, name in enumerate(state.names)]
     held = [name not in state.frozen for name in names]
-    if state.version < 3 or len(held) != len(row.all_params) or sum(held) == len(row.params):
+    if not lists_frozen(state.version) or len(held) != len(row.all_params) or sum(held) == len(row.params):
         return None
     order = _match_parameters(state.names, row.names)
     if [tuple(state.shapes[i]) for i in order] != parameter_shapes(row):

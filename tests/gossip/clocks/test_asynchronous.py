@@ -12,6 +12,7 @@ import gossip
 import graphs
 from experiments.train import run as run_config
 from gossip import DPSGD, SGP, AllReduce, Asynchronous, Choco, Placement
+from gossip.checkpoint.migrations import upgrade_table
 from gossip.checkpoint.schema import CheckpointError
 from gossip.clocks.asynchronous.events import EventQueue, Graph
 from gossip.clocks.asynchronous.options import message_bytes
@@ -828,7 +829,8 @@ def test_legacy_checkpoint_loads_and_damaged_trace_raises():
     table = run.table()
     trace = table["trace"]
     again, _ = started(cost=RANDOM)
-    again.restore(table | {"trace": {name: value for name, value in trace.items() if name != "_answered"}})
+    former = {name: value for name, value in trace.items() if name != "_answered"}
+    again.restore(upgrade_table(table | {"trace": former, "version": 5}))
     assert again.queue.steps == run.queue.steps
     with pytest.raises(CheckpointError, match="trace cannot be loaded .*_pace"):
         again.restore(table | {"trace": {name: value for name, value in trace.items() if name != "_pace"}})

@@ -249,5 +249,5 @@ def test_run_of_an_earlier_release_stays_uncompiled(tmp_path, monkeypatch, caplo
     checkpoint.write(file, table | {"version": 9})
     set_times(monkeypatch, 1.0)
     assert read_path(train(tmp_path, rounds=4, compile="auto", resume=str(file.parent))) == "loop"
-    assert "began before 0.11.0" in caplog.text
+    assert "did not compile this model" in caplog.text
     assert read_path(train(tmp_path, rounds=4, compile=True, resume=str(file.parent))) == "compiled"
