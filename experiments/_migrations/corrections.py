@@ -485,3 +485,16 @@ def describe_corrections(corrections: list[Correction]) -> str:
     for correction in dict.fromkeys(corrections):
         subjects.setdefault(RELEASES[correction.revision], []).append(correction.subject)
     return ", and ".join(f"{release} has corrected {' and '.join(each)}" for release, each in subjects.items())
+
+
+def name_hashed_corrections(
+    config: Config, revisions: list[int], traits: Traits, optimizer_revision: int | None
+) -> dict[str, str]:
+    """Return what the identity of a run holds of the corrections that were in effect."""
+    return {
+        each.subject: "corrected" if each.revision <= min(revisions) else "in part"
+        for each in find_corrections(config)
+        # 0.7.0 counted its corrections whatever the data were, and the groups of its runs must keep their names.
+        if each.revision <= 2 or not each.spares(traits, optimizer_revision)
+        if each.in_identity and each.is_in(revisions)
+    }

@@ -13,10 +13,10 @@ from typing import Any
 
 import torch
 
+from experiments._migrations.added_options import INHERITED_OPTIONS
 from experiments._migrations.injected_code import add_injected_new
 from experiments.config.code_version import compute_version
 from experiments.record.provenance.python_objects import list_definitions
-from experiments.record.provenance.roles import INHERITED_OPTIONS
 from experiments.record.provenance.user_code import list_code_names
 
 

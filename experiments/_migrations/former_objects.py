@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 from typing import Any
 
+from experiments._migrations.added_options import is_inherited_default
 from experiments.comparison.selection import labels
 from experiments.comparison.selection.other_pythons import merge_pythons
 from experiments.comparison.selection.versions import with_options
@@ -16,7 +17,6 @@ from experiments.record.provenance.settings import (
     OMITTED_VALUES,
     SECRET,
     flatten_config,
-    is_inherited_default,
 )
 from experiments.record.records import Run
 

@@ -5,11 +5,11 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._migrations.added_options import OF_EVERY_RELEASE
 from experiments._migrations.names import rename_targets
 from experiments._migrations.upgrade import upgrade_config
 from experiments._overrides import read_spelling
 from experiments.config.validation.schema import KEYS, OPTIONAL_GROUPS
-from experiments.record.provenance.roles import OF_EVERY_RELEASE
 from experiments.record.provenance.user_code import get_present_target
 from experiments.run_config import GROUPS, RunConfig
 

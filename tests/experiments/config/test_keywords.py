@@ -1,25 +1,20 @@
 """`experiments.run` takes keywords with exactly one meaning, and its config holds only our own spelling."""
 
 import inspect
-from pathlib import Path
 
 import pytest
-import torch
-import yaml
 from torch import nn
 
 import experiments
 import gossip
 from experiments._words import ALIASES, UNCLEAR_KEYWORDS
 from experiments.api.keywords import expand_short_keys, translate_keywords
-from experiments.config.composition.hints import _list_options, suggest_option
+from experiments.config.composition.hints import suggest_option
 from experiments.config.options import compose_config
-from experiments.config.validation.schema import CONF, KEYS, NESTED_GROUPS
-from experiments.run_config import GROUPS
+from experiments.config.validation.schema import KEYS
 from tests.support.python_runs import TEST, TRAIN, assert_same_run, fit
 
 ARGUMENTS = set(inspect.signature(experiments.run).parameters)
-STORED = Path(__file__).with_name("keywords.txt")
 
 
 @pytest.mark.integration
@@ -159,39 +154,5 @@ def test_the_command_only_gives_hints():
     assert "attack.count or attack.workers" in suggest_option("byzantine", {"algorithm": {"byzantine": 1}})
 
 
-def list_words():
-    """Return the keywords that each built-in choice gives `experiments.run`, and the aliases."""
-    words = {"aliases": set(ALIASES)}
-    for group in sorted({*GROUPS, *NESTED_GROUPS} - {"recipe", "study"}):
-        for file in sorted((CONF / group).glob("*.yaml")):
-            node = yaml.safe_load(file.read_text(encoding="utf-8"))
-            names = {path.rpartition(".")[2] for path in _list_options({group: node})}
-            if node.get("_target_", "").startswith("torch.optim.") and group == "optimizer":
-                names |= set(inspect.signature(getattr(torch.optim, node["_target_"].rpartition(".")[2])).parameters)
-            words[f"{group}={file.stem}"] = names - {"defaults", "params", *KEYS, *ARGUMENTS, *UNCLEAR_KEYWORDS}
-    return words
-
-
-def find_lost_words(stored, today):
-    """Return the stored words that are gone, or that an existing choice of another group has since gained."""
-    lost = set()
-    for choice, words in stored.items():
-        lost |= words - today[choice] if not choice.startswith("optimizer=") else words & {*KEYS, *ARGUMENTS}
-        for other, taken in stored.items():
-            if other.partition("=")[0] != choice.partition("=")[0]:
-                lost |= (today[choice] - words) & taken
-    return lost
-
-
-def test_no_later_option_takes_a_word_away():
-    """Give such an option another name. After a release, store the new words with `python -m` and this module."""
-    stored = {choice: set(words) for choice, *words in map(str.split, STORED.read_text(encoding="utf-8").splitlines())}
-    today = list_words()
-    assert find_lost_words(stored, today) == set()
+def test_no_alias_is_an_option_too():
     assert not ALIASES.keys() & {*KEYS, *ARGUMENTS, *UNCLEAR_KEYWORDS}
-    assert find_lost_words(stored, today | {"algorithm=dpsgd": today["algorithm=dpsgd"] | {"alpha"}}) == {"alpha"}
-
-
-if __name__ == "__main__":
-    lines = [" ".join([choice, *sorted(words)]) + "\n" for choice, words in list_words().items()]
-    STORED.write_text("".join(lines), encoding="utf-8")

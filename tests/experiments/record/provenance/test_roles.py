@@ -3,6 +3,8 @@
 import pytest
 import yaml
 
+from experiments._migrations.added_options import NEWER_KEYS
+from experiments._migrations.changed_defaults import CHANGED_DEFAULTS
 from experiments._migrations.upgrade import CONF
 from experiments.record.provenance import roles
 from experiments.run_config import RunConfig
@@ -25,15 +27,16 @@ def test_check_detects_an_option_with_no_role_or_two():
 
 
 def test_roles_name_only_options():
-    named = set().union(*MAIN_ROLES, roles.NEWER_KEYS, roles.COST_NEUTRAL, roles.OF_THE_SEARCH, roles.ADDING_METRICS)
+    named = set().union(*MAIN_ROLES, NEWER_KEYS, roles.COST_NEUTRAL, roles.OF_THE_SEARCH, roles.ADDING_METRICS)
     assert {key.partition(".")[0] for key in named} - OPTIONS == {"outer"}  # of algorithms
     unused = [start for start in roles.FREE_AFTER_TUNING if not any(key.startswith(start) for key in OPTIONS)]
     assert unused == ["hydra"]
 
 
-@pytest.mark.parametrize("key", [key for key in roles.NEWER_KEYS if "." not in key])
-def test_newer_keys_are_listed_with_their_defaults(key):
-    assert roles.NEWER_KEYS[key] == DEFAULTS[key]
+@pytest.mark.parametrize("key", [key for key in NEWER_KEYS if "." not in key])
+def test_newer_keys_are_listed_with_their_first_defaults(key):
+    changed = [each.former for each in CHANGED_DEFAULTS.values() if each.key == key]
+    assert NEWER_KEYS[key] == [*changed, DEFAULTS[key]][0]
 
 
 def test_all_options_of_the_evaluation_may_change_on_resume():
