@@ -151,7 +151,7 @@ def _fine_tune(rank, size, store, folder):
     os.chdir(folder)
     sys.modules["transformers"] = TRANSFORMERS
     gossip.connect(rank, size, store)
-    names, _ = ran(pretrained_block("DataLoader"))
+    names, _ = ran("__name__ = '__main__'", pretrained_block("DataLoader"))
     return names["optimizer"].rounds, names["model"].classifier.bias.detach().clone()
 
 

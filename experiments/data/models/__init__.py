@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from experiments.data.models.evonorm import EvoNorm
+from experiments.data.start_method import forking_by_default
 from graphs.pyg import explain_failed_import
 
 
@@ -22,7 +23,7 @@ def seeded[Made](seed: int, make: Callable[..., Made], *args, **kwargs) -> Made:
     >>> all(torch.equal(p, q) for p, q in zip(a.parameters(), b.parameters()))
     True
     """
-    with _LOCK, torch.random.fork_rng(devices=[]):
+    with _LOCK, torch.random.fork_rng(devices=[]), forking_by_default():
         numpy_state = np.random.get_state()  # noqa: NPY002
         python_state = random.getstate()
         dtype = torch.get_default_dtype()
