@@ -36,7 +36,7 @@ def test_a_test_runs_in_exactly_one_tier_unless_it_is_slow(marks):
 
 
 def test_the_script_and_the_workflow_run_every_tier():
-    assert f"set -- {' '.join(TIERS)}\n" in (ROOT / ".ci/run").read_text(encoding="utf-8")
+    assert f"set -- {' '.join(TIERS)} test-3.15\n" in (ROOT / ".ci/run").read_text(encoding="utf-8")
     assert f"tier: [{', '.join(TIERS)}]" in (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8")
 
 
