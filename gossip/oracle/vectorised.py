@@ -129,8 +129,7 @@ class Vectorised:
             if any(grad is not None for grad in grads[len(leaves) :]):
                 raise RuntimeError("the model reads a parameter from a closure or a list, where vmap cannot replace it")
         grads = self.layout.filled(grads[: len(leaves)], leaves.values())
-        with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
-            copy_all(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
+        copy_all(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
         return losses.detach().to(x.dtype), [dict(zip(stacks, values)) for values in zip(*stacks.values())]
 
     def _run_first_worker(self, loss: Objective, x: Tensor, stacks: dict[str, Tensor], batch: Batch) -> None:

@@ -1,4 +1,4 @@
-"""The processor time that communication adds to a step, beside DDP and Decent-DP (`pip install -e '.[peers]'`).
+"""The processor time that communication adds to a step, beside DDP.
 
 make bench only=small_steps, or for a part: python -m tests.benchmarks.small_steps --models medium --repeats 3
 
@@ -6,7 +6,6 @@ Run it on idle cores: gloo's threads wake a hundred times a second, so their tim
 """
 
 import argparse
-import importlib.util
 import sys
 import tempfile
 import time
@@ -22,7 +21,7 @@ import gossip
 import graphs
 from tests.support import launch, values
 
-from .harness import Row, at_most, line, markdown, reported
+from .harness import Row, at_most, line, markdown
 
 RANKS, WARM_UP = 4, 3
 
@@ -39,9 +38,9 @@ MODELS = {
     "medium": Model(RESNET20, 50, 0.02),
     "large": Model([10**6] * 10, 6, 0.3),
 }
-ALONE, DECENT_DP, DDP = "alone", "Decent-DP, one peer", "torch: DDP"
+ALONE, DDP = "alone", "torch: DDP"
 ONE_PEER, RING, LIVE = "D-PSGD, one peer, overlap", "D-PSGD, ring", "AD-PSGD, ring"
-GOALS = [(ONE_PEER, DECENT_DP, 1), (LIVE, RING, 1.3)]
+GOALS = [(LIVE, RING, 1.3)]
 
 
 class Network(torch.nn.Module):
@@ -50,7 +49,7 @@ class Network(torch.nn.Module):
         self.weights = torch.nn.ParameterList(map(torch.randn, sizes))
 
     def forward(self) -> torch.Tensor:
-        """Return a loss whose backward pass costs next to nothing, but runs the hooks of DDP and Decent-DP."""
+        """Return a loss whose backward pass costs next to nothing, but runs the hooks of DDP."""
         return torch.stack([weight.sum() for weight in self.weights]).sum()
 
 
@@ -59,11 +58,7 @@ def make_sgd(parameters: Any) -> torch.optim.SGD:
 
 
 def prepare(method: str, model: torch.nn.Module) -> tuple[Any, Any]:
-    """Return the model and the optimizer of a method. Decent-DP has no optimizer, as it steps during the backward pass."""
-    if method == DECENT_DP:
-        ddp = importlib.import_module("decent_dp.ddp")
-        ddp.logger.remove()
-        return ddp.DecentralizedDataParallel(model, make_sgd, topology="ring", _local_world_size=RANKS), None
+    """Return the model and the optimizer of a method."""
     optimizer: Any = make_sgd(model.parameters())
     if method == DDP:
         model = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
@@ -87,9 +82,8 @@ def work(rank: int, size: int, store: str, name: str, method: str) -> tuple[floa
         for _ in range(count):
             time.sleep(sleep)
             model().backward()
-            if optimizer is not None:
-                optimizer.step()
-                optimizer.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
 
     train(WARM_UP)
     dist.barrier()
@@ -113,12 +107,7 @@ def measure(name: str, method: str) -> list[float]:
 
 def rows(models: Sequence[str] = tuple(MODELS), repeats: int = 5) -> Iterator[Row]:
     """The methods take turns, and each ratio is the median over the turns."""
-    methods = [DECENT_DP, ONE_PEER, DDP, RING, LIVE]
-    if importlib.util.find_spec("decent_dp") is None:
-        methods.remove(DECENT_DP)
-        yield reported(
-            "added processor time against Decent-DP", "not measured", float("nan"), "pip install -e '.[peers]'"
-        )
+    methods = [ONE_PEER, DDP, RING, LIVE]
     lines = [[method] for method in methods]
     for name in models:
         turns = [{method: measure(name, method) for method in (ALONE, *methods)} for _ in range(repeats)]
@@ -126,8 +115,6 @@ def rows(models: Sequence[str] = tuple(MODELS), repeats: int = 5) -> Iterator[Ro
         for cells, method in zip(lines, methods):
             cells.append(f"{median(added[method]):.1f} ({min(added[method]):.1f}–{max(added[method]):.1f})")
         for method, rival, goal in GOALS:
-            if rival not in added:
-                continue
             ratio = median(ours / theirs for ours, theirs in zip(added[method], added[rival]))
             detail = f"{median(added[method]):.2f} against {median(added[rival]):.2f} ms"
             if method == LIVE:

@@ -1,14 +1,11 @@
 """Applies the option `deterministic_algorithms` to the process that trains."""
 
 import contextlib
-import os
 from collections.abc import Iterator
 
 import torch
 
 from experiments.run_config import RunConfig
-
-_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"  # without it, older versions of torch refuse matrix products in this mode
 
 
 @contextlib.contextmanager
@@ -21,7 +18,4 @@ def deterministic_if_asked(config: RunConfig) -> Iterator[None]:
             torch.set_deterministic_debug_mode("error")
             undo.callback(setattr, torch.backends.cudnn, "benchmark", torch.backends.cudnn.benchmark)
             torch.backends.cudnn.benchmark = False  # it chooses kernels by their timing
-            if _WORKSPACE not in os.environ:
-                undo.callback(os.environ.pop, _WORKSPACE, None)
-                os.environ[_WORKSPACE] = ":4096:8"
         yield

@@ -62,10 +62,10 @@ def test_every_format_has_the_chosen_values_and_the_caveat(grid, columns):
 def test_wandb_runs_are_tuned_like_local_ones(grid, monkeypatch):
     def serve(run):
         state = {"id": run.folder.name, "config": run.header["config"], "state": "finished", "created_at": "2026-01-01"}
-        return SimpleNamespace(**state, scan_history=lambda: iter(run.rows))
+        return SimpleNamespace(**state, scan_history=lambda use_cache: iter(run.rows))
 
     served = [serve(records.read(path)) for path in sorted(records.find(grid), key=lambda path: int(path.name))]
-    monkeypatch.setattr("wandb.Api", lambda timeout: SimpleNamespace(runs=lambda path: served))
+    monkeypatch.setattr("wandb.Api", lambda timeout: SimpleNamespace(runs=lambda path, lazy: served))
     printed = {str(grid): [], "wandb:us/grid": []}
     for source, lines in printed.items():
         assert command.main([source, f"tuned={RATE},algorithm.gamma", "out=null"], lines.append) == 0

@@ -186,7 +186,12 @@ def test_wandb_holds_a_loop_that_trains_on_after_its_last_row(alone, tmp_path): 
     history = [{"round": 1, "eval/average/accuracy": 0.5}]
     summary = wandb_summary.summarize_status(tmp_path)
     remote = SimpleNamespace(
-        config={}, id="a", state="finished", created_at="", summary_metrics=summary, scan_history=lambda: history
+        config={},
+        id="a",
+        state="finished",
+        created_at="",
+        summary_metrics=summary,
+        scan_history=lambda use_cache: history,
     )
     assert wandb_runs._convert_run(tmp_path, remote, False).status["done"] == 2
 

@@ -219,10 +219,10 @@ def test_a_browser_draws_a_chart_for_each_column(skews, tmp_path):
 def test_wandb_runs_give_the_same_table_as_local_runs(skews, monkeypatch, capsys, tmp_path):
     def serve(run):
         state = {"id": run.folder.name, "config": run.header["config"], "state": "finished", "created_at": "2026-01-01"}
-        return SimpleNamespace(**state, scan_history=lambda: iter(run.rows))
+        return SimpleNamespace(**state, scan_history=lambda use_cache: iter(run.rows))
 
     served = [serve(records.read(path)) for path in sorted(records.find(skews), key=lambda path: int(path.name))]
-    monkeypatch.setattr("wandb.Api", lambda timeout: SimpleNamespace(runs=lambda path: served))
+    monkeypatch.setattr("wandb.Api", lambda timeout: SimpleNamespace(runs=lambda path, lazy: served))
     printed = []
     for source in (str(skews), "wandb:us/skews"):
         options = ["x=partition.alpha", "names={tracking: GT}", "percent=true", "baseline=dpsgd", "format=latex"]

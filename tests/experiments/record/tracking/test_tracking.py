@@ -109,7 +109,7 @@ def test_the_table_of_workers_takes_values_that_are_not_finite(tmp_path):
 class Api:
     """A stand-in for `wandb.Api`, with a finished, a crashed and a broken run."""
 
-    def runs(self, path):
+    def runs(self, path, lazy):
         if path != "us/gossip":
             raise ConnectionError("404: no such project\ntry another")
         rows = [
@@ -123,7 +123,7 @@ class Api:
                 config=CONFIG | {"seed": k, "rounds": 20} if k < 2 else {"x\n": 1},
                 state=state,
                 created_at="2026-01-01",
-                scan_history=lambda: iter([*rows, table]),
+                scan_history=lambda use_cache: iter([*rows, table]),
             )
             for k, state in enumerate(states)
         ]

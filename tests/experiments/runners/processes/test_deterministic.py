@@ -1,7 +1,5 @@
 """`deterministic_algorithms` holds in every process that trains, and only while it trains."""
 
-import os
-
 import pytest
 import torch
 
@@ -24,14 +22,12 @@ class Puts(gossip.DPSGD):
 @pytest.mark.parametrize("launch", ["here", "workers", "workers clock=live"])
 def test_a_nondeterministic_operation_fails_and_the_settings_return(launch, tmp_path, monkeypatch):
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
-    monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG", raising=False)
     (tmp_path / "puts.py").write_text(NONDETERMINISTIC)
     options = [*SMALL, ASKED, "task=quadratic", f"algorithm={tmp_path}/puts.py:Puts", *f"launch={launch}".split()]
     with pytest.raises(RuntimeError, match="put_ does not have a deterministic implementation"):
         train.run(make_config(options), tmp_path / "run")
     assert not torch.are_deterministic_algorithms_enabled()
     assert torch.backends.cudnn.benchmark
-    assert "CUBLAS_WORKSPACE_CONFIG" not in os.environ
 
 
 @pytest.mark.parametrize("recipe", ["dpsgd", "choco_topk", "adpsgd"])
