@@ -1,4 +1,4 @@
-"""Python starts the processes of a DataLoader by a fork server, which runs the main script again and cannot import a task's file."""
+"""A DataLoader starts its processes by a fork server, which runs the main script again and cannot import a task's file."""
 
 import multiprocessing
 import re
