@@ -18,7 +18,6 @@ myst_enable_extensions = ["dollarmath"]
 myst_heading_anchors = 3
 
 default_role = "literal"
-autodoc_default_options = {"members": True}
 autosummary_generate = False
 autodoc_inherit_docstrings = False
 autodoc_typehints = "none"

@@ -86,7 +86,6 @@ Worker i has the model x_i and the stochastic gradient g_i. η is the learning r
 eigenvalue, and h the curvature of the loss.
 
 .. autoclass:: gossip.{cls.__name__}
-   :no-members:
 
 Clocks and features
 -------------------

@@ -65,6 +65,8 @@ def test_index_include_markers_exist_in_readme():
 @pytest.mark.slow
 def test_the_api_has_every_exported_name_and_starts_with_the_entry_points():
     pages = dict(runpy.run_path(DOCS / "_ext" / "api_pages.py")["pages"]())
+    assert ".. autoclass:: gossip.Record\n   :members: model, metrics\n" in pages["api/simulation-and-clocks"]
+    assert "api/other-names" not in pages, "give them a topic in _ext/api_pages.py"
     listed = re.findall(r"^   (?:\* - :class:`)?(\w+)\.([\w.]+)`?$", pages["api/index"], re.MULTILINE)
     assert listed[0] == ("gossip", "wrap")
     things = [
