@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from experiments._migrations.classes import RESCALING_BY_DEFAULT
+
 Config = Mapping[str, Any]
 
 
@@ -40,5 +42,18 @@ class ChangedDefault(NamedTuple):
         return self.set(config, self.get(config, value)) if self.concerns(config) else config
 
 
+def _may_have_default_rescale(config: Config) -> bool:
+    """Return whether the algorithm has the option `rescale`, and it is not switched on by name. A user's class must state it."""
+    algorithm = config.get("algorithm")
+    if not isinstance(algorithm, Mapping) or algorithm.get("rescale"):
+        return False
+    package, _, name = str(algorithm.get("_target_")).rpartition(".")
+    if package.partition(".")[0] == "gossip":
+        return name in RESCALING_BY_DEFAULT
+    return algorithm.get("rescale", False) is None
+
+
 # Sweeps store these names.
-CHANGED_DEFAULTS: dict[str, ChangedDefault] = {}
+CHANGED_DEFAULTS: dict[str, ChangedDefault] = {
+    "no_rescale": ChangedDefault("algorithm.rescale", False, None, 16, _may_have_default_rescale),
+}

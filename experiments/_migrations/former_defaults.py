@@ -111,6 +111,11 @@ def _make_hf_default(key: str) -> FormerDefault:
     )
 
 
+def _had_own_class_without_rescale(stored: StoredConfig) -> bool:
+    algorithm = stored["algorithm"]
+    return not str(algorithm.get("_target_")).startswith("gossip.") and algorithm.get("rescale", False) is False
+
+
 def _make_default(changed: ChangedDefault) -> FormerDefault:
     return FormerDefault(
         options=(changed.key,),
@@ -174,6 +179,9 @@ FORMER_DEFAULTS = {
         restore=_ignore_statistics,
     ),
     **{name: _make_default(changed) for name, changed in CHANGED_DEFAULTS.items()},
+    "no_inherited_rescale": _make_default(CHANGED_DEFAULTS["no_rescale"])._replace(
+        shown_by=_had_own_class_without_rescale
+    ),
 }
 
 

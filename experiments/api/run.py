@@ -75,6 +75,7 @@ from experiments.runners.devices import select_device
 from experiments.runners.setup import Setup
 from gossip.oracle.calls import tensors
 from gossip.run.imported_weights import lacks_default_weights
+from gossip.run.options import without_default_rescale
 from gossip.run.penalty import get_task_l1
 from gossip.state.optimizer import sgd
 from graphs.naming import name_graph
@@ -340,7 +341,10 @@ def _complete_config(call: Call, config: RunConfig, objects: dict[str, Any], opt
     explicit_keys = [*call.options, *call.nodes]
     if "algorithm" in objects:
         explicit_keys.append("compressor")
-    return resuming.keep_former_defaults(config, explicit_keys)
+    config = resuming.keep_former_defaults(config, explicit_keys)
+    if "algorithm" in objects and config["algorithm"].get("rescale") is False:  # as in the resumed run
+        objects["algorithm"] = without_default_rescale(objects["algorithm"])
+    return config
 
 
 def _find_foreign_options(options: Mapping[str, Any]) -> list[str]:

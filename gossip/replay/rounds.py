@@ -6,7 +6,7 @@ import math
 from gossip.replay.checks import Checks, NotRepeatable, explain
 from gossip.replay.limits import Declined, is_tabulated, warn_not_compiled
 from gossip.replay.loop import Progress
-from gossip.replay.stand_ins import list_rates, skip_steps
+from gossip.replay.stand_ins import skip_steps
 from gossip.replay.trial import Trials
 from gossip.run.lockstep import LockstepRun
 from gossip.step_size import lag
@@ -77,8 +77,7 @@ class Replay(Checks[LockstepRun, Trials]):
         optimizers = self._trials.optimizers
         steps = len(progress.order) * run.local_steps
         paths = [each.outcome.effects for each in self.recordings]
-        rates = list_rates(optimizers["opt"], steps) if "opt" in optimizers else ()
-        run._book_rounds(progress.order, paths, self.read_losses(progress.last), rates)
+        run._book_rounds(progress.order, paths, self.read_losses(progress.last))
         for optimizer in optimizers.values():
             skip_steps(optimizer, steps)
         self._inform_lag_watch(progress)

@@ -1,7 +1,7 @@
 """The network, optimizers and watch that an algorithm gets in a trial round. What varies becomes a table, or is declined."""
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, lru_cache, partial
 from typing import Any, NoReturn, cast
 
@@ -184,11 +184,6 @@ def tabulate_schedule(optimizer: LocalOptimizer, local_steps: int) -> dict[str, 
 
     names = list_scheduled_options(optimizer)
     return {name: [Varying(after(steps, name)) for steps in range(local_steps + 1)] for name in names}
-
-
-def list_rates(optimizer: LocalOptimizer, steps: int) -> Iterator[float]:
-    """Yield the rates of the next `steps` steps. A constant rate comes once."""
-    yield from [optimizer.lr] if optimizer.scheduler is None else _look_ahead(optimizer, steps - 1)["lr"]
 
 
 def _look_ahead(optimizer: LocalOptimizer, steps: int) -> dict[str, list[float]]:

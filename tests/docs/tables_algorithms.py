@@ -22,7 +22,6 @@ N, D = 8, 1000
 # Those with synchronous rounds.
 ALGORITHMS = [getattr(gossip, name) for name in sorted(gossip.algorithms.__all__, key=str.lower) if name != "ADPSGD"]
 MAIN = gossip.DPSGD, gossip.ADPSGD, gossip.Choco, gossip.AllReduce
-PUBLISHED_WITH_RESCALE = gossip.QGDSGDm, gossip.DecentLaM, gossip.SlowMo, gossip.KGT, gossip.LEAD
 
 
 def made(cls: type[Algorithm]) -> Algorithm:
@@ -154,8 +153,7 @@ def describe(cls: type[Algorithm]) -> tuple[str, ...]:
     """Its row in the tables of algorithms."""
     name, does, paper = words_of(cls)
     choice = "adpsgd" if cls is gossip.ADPSGD else find_choice(cls)  # its config names a function
-    mark = "†" if cls in PUBLISHED_WITH_RESCALE else ""
-    return f"[{name}]({source(cls)}){mark}", f"`{cls.__name__}`", f"`{choice}`", does, cite(paper)
+    return f"[{name}]({source(cls)})", f"`{cls.__name__}`", f"`{choice}`", does, cite(paper)
 
 
 def algorithms() -> str:

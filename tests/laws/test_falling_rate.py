@@ -10,9 +10,8 @@ from tests.support import slow_unless
 from tests.support.placed import D, Problem, sgd
 from tests.support.variants import VARIANTS, lossy, schedule_for, walks, with_optimizer
 
-KEEPS_STEPS = "its correction is kept in the units of a step, unless rescale=True"
 LEAVES = {
-    **dict.fromkeys(("EXTRA", "ExactDiffusion", "KGT", "LEAD", "ProxSkip"), KEEPS_STEPS),
+    "ExactDiffusion": "its correction is kept in the units of a step, unless rescale=True",
     "RelaySGD": "the models that are still being relayed have taken their steps at the earlier rate",
     "Walkman": "its dual variables, or its copies y, hold η times a gradient",
 }

@@ -23,7 +23,6 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State, has_method
 from gossip.checkpoint.schema import hash_tensor
-from gossip.clocks.falling_rate import RateWatch
 from gossip.clocks.rounds import Rounds
 from gossip.clocks.unused_optimizer import OptimizerWatch
 from gossip.devices import CPU
@@ -59,7 +58,6 @@ class ModelRounds(Rounds):
     def __init__(self, algorithm: Algorithm, net: Network, state: State, *, row: ModelRow, **options: Any) -> None:
         super().__init__(algorithm, net, state, **options)
         self.row = row
-        self._rate_watch = RateWatch(algorithm)
         self._optimizer_watch = OptimizerWatch(algorithm, is_loop=True, holds_all=net.n == 1)
         self._computed = 0  # the calls of `compute` with a gradient in this process
         self.moved_anchors = False
@@ -79,7 +77,6 @@ class ModelRounds(Rounds):
 
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
         if grad is not None:
-            self._rate_watch.before_step(self.state)
             self._computed += counts
         if not (self._shares_anchors or (self._shares_direction and self.overlap)):  # these wait for a vote
             self._clear_momenta(self._find_frozen())

@@ -280,8 +280,8 @@ class ModelRow(RowOptimizer):
 
     @property
     def lr(self) -> float:
-        """The current learning rate of the first parameter group."""
-        return float(self.optimizer.param_groups[0]["lr"])
+        """The current learning rate of the first parameter group in which it is not 0."""
+        return next(filter(None, (float(group["lr"]) for group in self.optimizer.param_groups)), 0.0)
 
     @property
     def tensors(self) -> dict[str, Tensor]:

@@ -137,17 +137,6 @@ def test_choco_warns_of_its_lag_with_the_same_words():
     assert warn(compile=True) == expected
 
 
-@pytest.mark.parametrize(
-    ("factor", "count"), [(lambda t: 0.49 if t == 141 else 1.0, 1), (lambda t: 0.51 if t > 141 else 1.0, 0)]
-)
-def test_falling_rate_is_noticed_between_checks(factor, count):
-    algorithm = gossip.ExactDiffusion(gossip.scheduled(SGD, partial(LambdaLR, lr_lambda=factor)))
-    warn = partial(list_warnings, make_task(), algorithm, every=50, local_steps=2)
-    found = warn(compile=True)
-    assert found == warn()
-    assert [(round, "rescale=True" in text) for round, text in found] == [(100, True)] * count
-
-
 def test_ctrl_c_ends_the_loop(monkeypatch):
     run = start(gossip.DPSGD(SGD), rounds=10**12)
     run.advance_to(3)
