@@ -7,7 +7,12 @@ value, it also needs an entry in `changed_defaults`. An option with the role `OU
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from experiments._migrations.classes import WITH_NEWER_MESSAGE_DTYPE, WITH_NEWER_RESCALE
+from experiments._migrations.classes import (
+    WITH_NEWER_CLIPPED_EXAMPLES,
+    WITH_NEWER_MESSAGE_DTYPE,
+    WITH_NEWER_RESCALE,
+    WITH_NEWER_SECRET,
+)
 from experiments._migrations.upgrade import FORMER_EAGER_BYTES
 from experiments.record.provenance.effective import class_of, is_simulated_live
 
@@ -68,9 +73,11 @@ NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "relay": (False, {"double_tree"}),
     "l1": (0.0, {"least_squares", "logistic"}),
     "rescale": (False, WITH_NEWER_RESCALE),
+    "clipped_examples": (False, WITH_NEWER_CLIPPED_EXAMPLES),
+    "secret": (None, WITH_NEWER_SECRET),
 }
 # The newer fields that a user's subclass of an algorithm inherits, each with its default.
-INHERITED_OPTIONS: dict[str, Any] = {"rescale": False}
+INHERITED_OPTIONS: dict[str, Any] = {"rescale": False, "clipped_examples": False}
 
 
 def without_added_options(setting: Config, config: Config) -> dict[str, Any]:

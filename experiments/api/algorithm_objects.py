@@ -11,6 +11,7 @@ import gossip
 from experiments.api.keywords import list_parameters
 from experiments.run_config import RunConfig
 from experiments.runners.protocol import _check_custom_scheduler
+from gossip.privacy import with_default_secret
 
 
 def build_algorithm(
@@ -27,6 +28,8 @@ def build_algorithm(
         instance = dataclasses.replace(instance, optimizer=factory)
     if names_compressor and instance.get_compressor() is not None:
         instance = dataclasses.replace(instance, compressor=instantiate(config["compressor"]))
+    if isinstance(instance, gossip.PrivateSGD):  # so that its record says what the command's does
+        instance = with_default_secret(instance, False)
     return instance
 
 

@@ -16,6 +16,7 @@ from torch import Tensor
 
 import graphs
 from gossip.network.transports.connecting import connect, disconnect
+from gossip.privacy import with_default_secret
 from gossip.testing.cases import Case
 from gossip.testing.laws import Broken
 from gossip.wrapping.build import wrap
@@ -65,7 +66,8 @@ def work() -> None:
     problem = case.problem()
     named = [(name, torch.nn.Parameter(view.clone())) for name, view in layout.views(case.together()[0]).items()]
     transport = connect(rank, case.n, (folder / "store").as_uri(), backend="gloo", timeout=TIMEOUT)
-    optimizer = wrap(case.algorithm.optimizer(named), case.algorithm, case.schedule, transport=transport, seed=seed)
+    algorithm = with_default_secret(case.algorithm, False)  # as in the simulation
+    optimizer = wrap(algorithm.optimizer(named), algorithm, case.schedule, transport=transport, seed=seed)
 
     def row() -> Tensor:
         return layout.flatten(named, torch.empty(case.d, dtype=case.dtype))

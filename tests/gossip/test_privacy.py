@@ -35,14 +35,14 @@ def noise(algorithm, d=20_000, rounds=1, mixed=False) -> torch.Tensor:
 def test_renyi_epsilon_matches_reference_and_bounds_exact_epsilon():
     """The minimum over the Rényi order α of ρα + ln(1/δ)/(α − 1) is ρ + 2 √(ρ ln(1/δ)), with ρ = steps/2σ² and δ = 1e−5."""
     for (sigma, steps), known in {(10, 100): 5.298525912, (4, 10): 4.106067823}.items():
-        assert epsilon_renyi(sigma, steps) == pytest.approx(known, abs=1e-9)
-        assert 0.7 * known < epsilon(sigma, steps) < known
+        assert epsilon_renyi(sigma, steps, sensitivity=1) == pytest.approx(known, abs=1e-9)
+        assert 0.7 * known < epsilon(sigma, steps, sensitivity=1) < known
 
 
 @pytest.mark.parametrize("sigma", [0.5, 1.0, 8.0])
 def test_epsilon_matches_numerically_integrated_delta(sigma):
     """δ = max over events of P(S | x) − e^ε P(S | x′), which for two normal densities is an integral of their difference."""
-    e, mu = epsilon(sigma, 4, 1e-3), 2 / sigma
+    e, mu = epsilon(sigma, 4, 1e-3), 2 * 2 / sigma  # one example turns a gradient from C to −C, in each of 4 steps
     z = torch.linspace(-12, 12 + mu, 400_001, dtype=torch.float64)
     p, q = (torch.exp(-((z - m) ** 2) / 2) / math.sqrt(2 * math.pi) for m in (mu, 0.0))
     assert float(torch.trapezoid((p - math.exp(e) * q).clamp(min=0), z)) == pytest.approx(1e-3, rel=1e-3)
@@ -204,39 +204,62 @@ def test_secret_noise_has_stated_std_and_is_not_reproducible():
     assert algorithm.secret is True
 
 
-def test_a_second_wrap_draws_fresh_noise_or_warns(tmp_path):
+@pytest.fixture
+def wrapped_step(tmp_path):
+    """Return a function that wraps a new optimizer, and returns its first step without a gradient."""
     transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
-    x = torch.nn.Parameter(torch.zeros(100))
 
-    def step(secret):
-        algorithm = PrivateSGD(clip=1.0, sigma=1.0, secret=secret)
+    def step(algorithm):
+        x = torch.nn.Parameter(torch.zeros(20_000))
         optimizer = gossip.wrap(torch.optim.SGD([x], lr=1.0), algorithm, graphs.complete(1), transport=transport)
-        before, x.grad = x.detach().clone(), torch.zeros(100)
+        x.grad = torch.zeros_like(x)
         optimizer.step()
-        return x.detach() - before
+        return x.detach()
 
-    try:
-        assert (step(123) - step(123)).abs().max() > 0.1
-        step(0)
-        with pytest.warns(UserWarning, match="same noise again.*secret=True"):
-            step(0)
-    finally:
-        gossip.disconnect()
+    yield step
+    gossip.disconnect()
 
 
-def test_batch_scaled_noise_warns_without_per_example_clipping():
-    with pytest.warns(UserWarning, match="divides its noise by 32"):
-        next(gossip.simulate(PROBLEM.gradient, PrivateSGD(sgd(), 1.0, 1.0, batch=32), RING, 1, x0=start()))
+@pytest.mark.parametrize(("options", "repeats"), [({}, False), ({"secret": True}, False), ({"secret": False}, True)])
+def test_noise_under_wrap_is_secret_by_default(wrapped_step, options, repeats, caplog):
+    algorithm = PrivateSGD(clip=1.0, sigma=2.0, **options)
+    first, second = wrapped_step(algorithm), wrapped_step(algorithm)
+    assert first.equal(second) == repeats
+    assert float(first.std()) == pytest.approx(2.0, rel=0.05)
+    assert "noise" not in caplog.text
+
+
+def test_noise_in_a_simulation_is_seeded_by_default():
+    assert noise(PrivateSGD(clip=1.0, sigma=2.0)).equal(noise(PrivateSGD(clip=1.0, sigma=2.0, secret=False)))
+
+
+def test_wrap_asks_for_secret_false_where_noise_cannot_be_secret(wrapped_step):
+    class Own(DPSGD):
+        adds_noise, clip, sigma = True, 1.0, 1.0
+
+    for algorithm in (Decor(clip=1.0, sigma=1.0), Decor(clip=1.0, sigma=0.0), Own()):
+        with pytest.raises(ValueError, match="secret ?= ?False"):
+            wrapped_step(algorithm)
+    assert float(wrapped_step(Decor(clip=1.0, sigma=2.0, secret=False)).std()) == pytest.approx(2.0, rel=0.05)
+
+
+def test_noise_is_divided_by_the_batch_only_if_own_code_clips_each_example(wrapped_step):
+    def simulated_step(algorithm):
+        return next(gossip.simulate(lambda x, *_: 0 * x, algorithm, graphs.complete(1), 1, x0=torch.zeros(20_000))).x
+
+    for step in (wrapped_step, simulated_step):
+        with pytest.raises(ValueError, match="divides its noise by 32.*clipped_examples=True"):
+            step(PrivateSGD(sgd(1.0), 1.0, 2.0, batch=32))
+        x = step(PrivateSGD(sgd(1.0), 1.0, 2.0, batch=32, clipped_examples=True))
+        assert float(x.std()) == pytest.approx(2.0 / 32, rel=0.05)
 
 
 @pytest.mark.parametrize(
     ("target", "steps", "delta"), [(0.01, 1, 1e-5), (1, 1, 1e-5), (3, 50, 1e-8), (8, 300, 1e-5), (1000, 10**6, 0.1)]
 )
 def test_noise_multiplier_is_the_least_noise_for_its_target(target, steps, delta):
-    sigma = noise_multiplier(target, steps, delta, sensitivity=2)
-    assert (
-        epsilon(sigma, steps, delta, sensitivity=2) <= target < epsilon(0.999999 * sigma, steps, delta, sensitivity=2)
-    )
+    sigma = noise_multiplier(target, steps, delta)
+    assert epsilon(sigma, steps, delta) <= target < epsilon(0.999999 * sigma, steps, delta)
 
 
 @pytest.mark.parametrize("graph", [graphs.ring(8), graphs.star(6), graphs.path(5)])
@@ -251,7 +274,7 @@ def test_eavesdropper_sigma_follows_from_the_covariance_of_decors_noise(graph):
 def test_eavesdropper_sigma_gives_the_epsilon_that_decors_authors_store():
     """The noises and ε are from their repository, elfirdoussilab1/DECOR."""
     sigma = eavesdropper_sigma(graphs.ring(16), 22.96953177, 94)
-    assert epsilon_renyi(sigma / 2, 3500) == pytest.approx(10.459689)
+    assert epsilon_renyi(sigma, 3500) == pytest.approx(10.459689)
 
 
 def test_noise_multiplier_and_eavesdropper_sigma_reject_invalid_arguments():
@@ -269,7 +292,7 @@ def test_noise_multiplier_and_eavesdropper_sigma_reject_invalid_arguments():
 @pytest.mark.parametrize("delta", [1e-5, 1e-16, 1e-20, 1e-100])
 def test_a_small_delta_is_reached(delta):
     def reached(budget, sigma):
-        mu = math.sqrt(60) / sigma
+        mu = 2 * math.sqrt(60) / sigma
         lower, upper = (math.erfc((budget / mu + side * mu / 2) / math.sqrt(2)) / 2 for side in (-1, 1))
         return lower - math.exp(budget) * upper
 

@@ -27,7 +27,7 @@ CLAIMS: list[Claim] = [
         "Rényi accountant of the Gaussian mechanism",
         "ε at δ = 1e−5",
         {"σ = 10, 100 steps": 5.298525912, "σ = 4, 10 steps": 4.106067823},
-        lambda k: privacy.epsilon_renyi(float(k.split()[2][:-1]), int(k.split()[3])),
+        lambda k: privacy.epsilon_renyi(float(k.split()[2][:-1]), int(k.split()[3]), sensitivity=1),
         within=1e-9,
         origin=FORMULA,
     ),

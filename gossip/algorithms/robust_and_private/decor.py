@@ -1,6 +1,6 @@
 """DECOR: differentially private SGD with pairwise-cancelling correlated noise (Allouah et al. 2024, arXiv 2405.01031)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -49,13 +49,14 @@ class Decor(Algorithm):
     method does not support overlap.
 
     The keys follow from the run's seed, which all workers know. So this class measures what the noise costs in accuracy, but
-    gives no real privacy.
+    gives no real privacy. `wrap` runs it only with `secret=False`.
 
     Args:
         optimizer: a factory of the local optimizer.
         clip: C > 0, the norm to which gradients are clipped. It has no default.
         sigma: σ ≥ 0, a worker's own noise; it has no default.
         correlated: σ_c ≥ 0.
+        secret: False accepts that the noise follows from the seed. True is not supported.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2
@@ -70,6 +71,7 @@ class Decor(Algorithm):
     clip: float | None = None
     sigma: float | None = None
     correlated: float = 1.0
+    secret: bool | None = field(default=None, kw_only=True, repr=False)
 
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     mixes = ("x",)  # x_i ← Σ_j W_ij x_j
@@ -78,6 +80,11 @@ class Decor(Algorithm):
     def __post_init__(self) -> None:
         refuse_noise(self.clip, self.sigma)
         refuse_noise(self.clip, self.correlated, "correlated")
+        if self.secret and (self.sigma or self.correlated):
+            raise ValueError(
+                "Decor's noise always follows from the seed, so every worker can subtract it. To run it without real privacy, "
+                "pass Decor(secret=False). To protect real data, use PrivateSGD."
+            )
 
     def rate(self, W: Tensor) -> float | None:
         return None if self.sigma or self.correlated else super().rate(W)

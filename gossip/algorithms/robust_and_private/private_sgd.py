@@ -44,12 +44,12 @@ class PrivateSGD(Algorithm):
     With B = 1 the gradient of a whole batch is clipped. With B > 1 it must be the sum of the clipped gradients of at most B
     distinct examples, divided by B; the command and `simulate` arrange that for the toolkit's tasks. In both cases, replacing
     one example moves g by at most 2 C / B. An example that was in s batches so has (ε, δ)-privacy with ε =
-    `gossip.privacy.epsilon(σ, s, δ, sensitivity=2)`, whatever is done with the gradients later. For T > 1 (Muffliato) see
+    `gossip.privacy.epsilon(σ, s, δ)`, whatever is done with the gradients later. For T > 1 (Muffliato) see
     `gossip.privacy.pairwise_loss`. A message is one model, and there are T a round. Without noise and C = ∞ it is D-PSGD. It
     does not support overlap.
 
-    By default the noise follows from the run's seed: a run can be repeated, and whoever knows the seed can subtract the noise.
-    To protect real data, set `secret=True`.
+    Under `wrap`, the noise is secret by default. In `simulate` and the command it follows from the run's seed: a run can be
+    repeated, and whoever knows the seed can subtract the noise. To protect real data there, set `secret=True`.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -58,14 +58,15 @@ class PrivateSGD(Algorithm):
         batch: B, the number of examples that are clipped separately.
         exchanges: T, the number of gossip steps per round.
         secret: draw all noise from the operating system. It is then fresh however a run is continued, and no checkpoint or
-            record can reveal it. Any number but 0 counts as True, and is not kept.
+            record can reveal it. None means True under `wrap`, and else False. Any number but 0 counts as True, and is not kept.
+        clipped_examples: state that your own loop or gradient function clips each example. Without it, they refuse B > 1.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2
     >>> algorithm = PrivateSGD(clip=4.0, sigma=1.0, exchanges=3)
     >>> gradient = lambda x, workers, step: x - b[workers]
     >>> *_, last = gossip.simulate(gradient, algorithm, graphs.ring(8), 50, x0=torch.zeros(1))
-    >>> bool((last.x.mean() - 3.5).abs() < 1), round(gossip.privacy.epsilon(1.0, 50, sensitivity=2))
+    >>> bool((last.x.mean() - 3.5).abs() < 1), round(gossip.privacy.epsilon(1.0, 50))
     (True, 159)
     """
 
@@ -74,7 +75,8 @@ class PrivateSGD(Algorithm):
     sigma: float | None = None
     batch: int = 1
     exchanges: int = 1
-    secret: bool | int = field(default=0, repr=False)
+    secret: bool | int | None = field(default=None, repr=False)
+    clipped_examples: bool = field(default=False, kw_only=True, repr=False)
 
     lends = True
     adds_noise = True
@@ -83,7 +85,8 @@ class PrivateSGD(Algorithm):
         refuse_noise(self.clip, self.sigma)
         whole("batch", self.batch, 1)
         whole("exchanges", self.exchanges, 1)
-        object.__setattr__(self, "secret", True if self.secret else 0)
+        if self.secret is not None:
+            object.__setattr__(self, "secret", True if self.secret else 0)
 
     def rate(self, W: Tensor) -> float | None:
         return None if self.sigma else slem(W) ** self.exchanges

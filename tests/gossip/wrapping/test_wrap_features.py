@@ -1093,7 +1093,7 @@ def test_buckets_reject_clipping_after_backward_and_second_backward(alone):
             r"buckets cannot be used with Choco. They need an exchange that is x ← W x",
         ),
         (
-            {"algorithm": gossip.Decor(clip=1.0, sigma=0.1)},
+            {"algorithm": gossip.Decor(clip=1.0, sigma=0.1, secret=False)},
             r"buckets cannot be used with Decor. .* treats each element separately",
         ),
         ({"overlap": True}, r"buckets=2 cannot be used with overlap=True"),
