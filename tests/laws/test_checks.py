@@ -338,13 +338,16 @@ def test_rate_law_accepts_asymptotic_rate_and_skips_low_precision_messages():
         assert check_algorithm(rounding, only="rate").skipped == {"rate": "not claimed"}
 
 
-@pytest.mark.parametrize("cls", [gossip.QGDSGDm, gossip.NoLoCo])
-def test_asynchronous_law_detects_false_conservation_claim(cls):
+@pytest.mark.parametrize(("cls", "options"), [(gossip.QGDSGDm, {"rescale": False}), (gossip.NoLoCo, {})])
+def test_asynchronous_law_detects_false_conservation_claim(cls, options):
+    """The law runs at the rate 0, at which a rescaled momentum moves nothing."""
+
     class Silent(cls):
         conserves_without_rounds = True
 
     assert check_algorithm(cls(), graphs.ring(5), only="asynchronous").passed == {"asynchronous": 1}
-    assert "sum of invariant" in str(violation(check_algorithm, Silent(), mixing=graphs.ring(5), only="asynchronous"))
+    error = violation(check_algorithm, Silent(**options), mixing=graphs.ring(5), only="asynchronous")
+    assert "sum of invariant" in str(error)
 
 
 def test_all_violations_are_listed_and_a_consequence_names_its_cause():

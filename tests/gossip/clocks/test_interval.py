@@ -65,6 +65,7 @@ def test_interval_with_equal_speeds_matches_fixed_local_steps(name, overlap):
     algorithm, work = CASES[name], gossip.work.Constant(0.1)
     cosine = partial(CosineAnnealingLR, T_max=3 * ROUNDS)
     algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, cosine))
+    algorithm = RunOptions(interval=0.3).fit_algorithm(algorithm)
     found, expected = (
         simulated(algorithm, work, overlap=overlap, **length)[-1] for length in ({"interval": 0.3}, {"local_steps": 3})
     )
