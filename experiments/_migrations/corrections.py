@@ -35,6 +35,7 @@ from experiments.data.traits import (
     CACHED_GRAPH,
     CHAT_TEMPLATE,
     CUSTOM_LAYERS,
+    KNOWN_OPTIMUM,
     MISSING_TARGETS,
     MIXED_LABELS,
     NO_HEADER,
@@ -352,12 +353,36 @@ def _may_have_coupled_decay(optimizer: Config) -> bool:
     return bool(optimizer.get("weight_decay", not _is_built_in(optimizer)))
 
 
-def _may_decay_on_asynchronous_server(config: Config) -> bool:
+def _may_decay(config: Config) -> bool:
+    optimizers = [config.get("optimizer"), _get_part(config, "algorithm").get("optimizer")]
+    return any(map(_may_have_coupled_decay, _list_parts(optimizers)))
+
+
+def _may_be_asynchronous_server(config: Config) -> bool:
     algorithm = _get_part(config, "algorithm")
     may_be_server = class_of(algorithm) in _ASYNCHRONOUS_SERVERS or not _is_built_in(algorithm)
-    if not may_be_server or class_of(_get_part(config, "clock")) != "Asynchronous" or config.get("n") == 1:
+    return may_be_server and class_of(_get_part(config, "clock")) == "Asynchronous"
+
+
+def _may_decay_on_asynchronous_server(config: Config) -> bool:
+    return _may_be_asynchronous_server(config) and config.get("n") != 1 and _may_decay(config)
+
+
+def _may_have_measured_other_optimum(config: Config) -> bool:
+    """Return whether a convex task or a `Problem` may have been measured without the method's penalty or weights."""
+    task = _get_part(config, "task")
+    algorithm = _get_part(config, "algorithm")
+    name = str(task.get("_target_", task.get("kind")))
+    is_linear = name.startswith(_CONVEX_TASKS[0])
+    if not (
+        name.startswith(_CONVEX_TASKS) or "initial_distance" in task or (is_user_code(task) and "model" not in task)
+    ):
         return False
-    return any(map(_may_have_coupled_decay, _list_parts([config.get("optimizer"), algorithm.get("optimizer")])))
+    has_weights = bool(algorithm.get("samples")) or (
+        is_linear and _is_fedavg(config) and config.get("objective") != "samples"
+    )
+    has_prox = not task.get("l1") and bool(algorithm.get("l1") or ("l1" in algorithm and not _is_built_in(algorithm)))
+    return has_weights or has_prox or _may_decay(config)
 
 
 def _compresses_all_reduce(config: Config) -> bool:
@@ -450,6 +475,13 @@ CORRECTIONS = (
     Correction(15, "which workers continue if deaths split the graph", _may_have_cut_off_other_workers),
     Correction(
         15, "the meaning of suboptimality, distance and train_… under an attack", _may_have_measured_attackers_data
+    ),
+    Correction(16, "the evaluated model of the asynchronous parameter server", _may_be_asynchronous_server),
+    Correction(
+        16,
+        "the optimum under a weight decay, a prox or FedAvg's weights",
+        _may_have_measured_other_optimum,
+        trait=KNOWN_OPTIMUM,
     ),
 )
 

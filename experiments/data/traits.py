@@ -9,6 +9,7 @@ NO_HEADER = "no_header"  # a table's first row is read as data, where releases b
 MISSING_TARGETS = "missing_targets"  # some of the targets by which the samples are partitioned are NaN
 CACHED_GRAPH = "cached_graph"  # the model of a node task has a layer with cached=True
 SELECTS_ON_TEST = "selects_on_test"  # a node task has val_ metrics, but searches choose by its test metrics
+KNOWN_OPTIMUM = "known_optimum"  # a convex task or a `Problem`; these state no traits, so any stated ones rule it out
 CUSTOM_LAYERS = "custom_layers"  # the model has closures, backward hooks or its own train()
 _OWN_LOSS = "own_loss"  # the model's loss is picked from its outputs, or is not a plain mean of torch's
 _LABEL_ARGUMENT = "label_argument"  # the model computes its loss from arguments that are not named as labels

@@ -42,6 +42,8 @@ def list_workers(table: Mapping[str, Any]) -> list[int]:
 def _read_contributors(table: Mapping[str, Any]) -> Contributors:
     """Return the workers of a checkpoint's averaged model."""
     workers = list_workers(table)
+    if table.get("server"):
+        return Contributors(workers, [0], trainers=workers, samples=table.get("sample_weights") or None)
     selected = list(compress(workers, table.get("model_weights") or [1] * len(workers)))
     # Under the other clocks no algorithm selects workers, and a weight of 0 marks a failed one.
     absent = {*workers} - {*selected} if "trace" in table or "stale" in table else ()
@@ -87,6 +89,8 @@ def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> 
         leaf = leaves[name]
         return (leaf.row(i).load()[0] if isinstance(leaf, LazyTensor) else leaf[i] for i in rows)
 
+    if table.get("server") and list(rows) == [0]:
+        return mean(read("s"))
     if table.get("models"):
         return mean(read(table["models"]))
     return mean(read_unnamed_models(leaves, read))

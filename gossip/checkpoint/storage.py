@@ -46,6 +46,7 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     - `workers`: the rest of each wrapped worker's state. If `gossip.save` got several optimizers, the fields describe the first,
       and each worker has its parts of the others in `other_optimizers`.
     - `stages`: the numbers of workers, batch sizes and steps of a run that was resumed with other ones.
+    - `server`: true if the model is that of an asynchronous parameter server, which is worker 0's row of the leaf `state.s`.
     - `steps_taken` and `model_weights`: with idle workers, the steps of each worker, and 1 for each row of the averaged model.
     - `trainers` and `sample_weights`: the workers whose buffers make up the model's, and their weights. Both go by worker id.
     - `used_links`: whether the algorithm has used its graph, and whether it has used other links.

@@ -78,8 +78,9 @@ class Problem:
     in a step share one batch, and so do `start` and the first step.
 
     `experiments.run` records `loss` f(x) and `gradient_norm` ‖∇f(x)‖ without noise, and your `metrics`. With `optimum`, it also
-    records `distance` ‖x − x*‖ and `suboptimality` f(x) − f(x*). None of them includes the optimizer's weight decay or a method's
-    `l1`. The workers' models are evaluated together under `torch.vmap`, so `loss` and `gradient` must not keep x. If they use
+    records `distance` ‖x − x*‖ and `suboptimality` f(x) − f(x*). The optimizer's weight decay and a method's `l1` count in
+    `gradient_norm` and `suboptimality`. With these, `optimum` must minimize the sum, or its two metrics are left out.
+    The workers' models are evaluated together under `torch.vmap`, so `loss` and `gradient` must not keep x. If they use
     NumPy, `item` or an `if` on x, an evaluation calls them n² times instead. If that is slow, run with `evaluate_workers=False`.
 
     For a family of problems, give `experiments.run` or `sweep` a function that makes one, such as `make(kappa, n, seed)`. It gets
@@ -110,6 +111,8 @@ class Problem:
     _sample_counts: Tensor | None = None
     _batch: int | None = None
     _measured_objective: Objective | None = None
+    _penalty = (0.0, 0.0)  # l2 and l1, in a copy that only evaluates
+    _omitted: tuple[str, ...] = ()
 
     def __init__(
         self,
@@ -183,10 +186,30 @@ class Problem:
             if optimum is not None:  # first, as `compare` shows the first metric
                 found = {"suboptimality": measured["suboptimality"]} | found
             found |= measured
+        found = {name: values for name, values in found.items() if name not in self._omitted}
         for name, metric in self._metrics.items():
             values = [as_result(f"The metric {name!r}", metric(model.clone()), model, ()) for model in x]
             found[name] = torch.stack(values).detach()
         return found
+
+    def _with_penalty(self, l2: float | None, l1: float | None) -> "Problem":
+        """Return a copy that evaluates f(x) + (l2/2)‖x‖² + l1 ‖x‖₁, without the metrics that cannot be known.
+
+        None means an unknown change of the objective for `l2`, and an unknown proximal operator for `l1`.
+        """
+        task = copy.copy(self)
+        task._measured_objective = None
+        task._penalty = l2 or 0.0, l1 or 0.0
+        if l2 is None or l1 is None:
+            task._omitted = "suboptimality", "gradient_norm", *(["distance"] if l2 is None else [])
+        elif self._optimum is not None and self._loss is not None:
+            plain, penalized = (
+                each._get_measured_objective().measure(self._optimum[None], None)["gradient_norm"]
+                for each in (self, task)
+            )
+            if penalized != plain and penalized > plain / 10:  # the given point does not minimize the sum
+                task._omitted = "suboptimality", "distance"
+        return task
 
     def _make_formulas(self) -> Formulas:
         return Formulas(self._loss, self._gradient, self._vectorize)
@@ -194,7 +217,7 @@ class Problem:
     def _get_measured_objective(self) -> Objective:
         if self._measured_objective is None:
             indices = self._list_samples(torch.arange(self.n, device="cpu"))
-            self._measured_objective = Objective(self._make_formulas(), self.n, indices)
+            self._measured_objective = Objective(self._make_formulas(), self.n, indices, *self._penalty)
         return self._measured_objective
 
     def _with_full_gradients(self) -> "Problem | None":

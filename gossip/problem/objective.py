@@ -19,9 +19,12 @@ class Objective:
 
     Args:
         indices: all samples of each of the n workers.
+        l2, l1: the penalty (l2/2)‖x‖² + l1 ‖x‖₁, which counts in all metrics but the loss.
     """
 
-    def __init__(self, formulas: Formulas, n: int, indices: Indices) -> None:
+    def __init__(self, formulas: Formulas, n: int, indices: Indices, l2: float = 0.0, l1: float = 0.0) -> None:
+        self._l2 = l2
+        self._l1 = l1
         self._formulas = formulas
         self._workers = torch.arange(n, device="cpu")
         self._indices = indices
@@ -37,17 +40,25 @@ class Objective:
         mapped_at_optimum = None
         for k in reversed(range(len(x))):
             g, losses[k] = self._formulas.differentiate(self._repeat(x[k]), self._workers, self._indices)
-            norms[k] = g.mean(0).norm()
+            norms[k] = self._penalize_gradient(x[k], g.mean(0)).norm()
             if k == last > 1 and (together := self._try_together(x, optimum, g, losses[last])):
                 mapped_gradients, mapped_losses = together
-                norms[:last] = mapped_gradients[:last].norm(dim=1)
+                norms[:last] = self._penalize_gradient(x[:last], mapped_gradients[:last]).norm(dim=1)
                 losses[:last] = mapped_losses[:last]
                 mapped_at_optimum = mapped_losses[-1]
                 break
         metrics = {"loss": losses.mean(1), "gradient_norm": norms}
         if optimum is not None:
             metrics["suboptimality"] = (losses - self._get_least_losses(optimum, mapped_at_optimum)).mean(1)
+            if self._l2 or self._l1:
+                penalties = self._l2 / 2 * (x.square() - optimum.square()) + self._l1 * (x.abs() - optimum.abs())
+                metrics["suboptimality"] += penalties.sum(1)
         return metrics
+
+    def _penalize_gradient(self, x: Tensor, g: Tensor) -> Tensor:
+        if self._l2:
+            g = g + self._l2 * x
+        return g + (x - g).clamp(-self._l1, self._l1) if self._l1 else g  # x − prox(x − g)
 
     def _repeat(self, model: Tensor) -> Tensor:
         return model.expand(len(self._workers), -1)

@@ -5,6 +5,7 @@ import pytest
 import experiments
 from experiments.config.options import make_config
 from experiments.config.validation.unused import make_notes
+from experiments.record import records
 from tests.support.command import here  # noqa: F401
 
 
@@ -15,9 +16,12 @@ def test_the_caveats_on_weight_decay_reach_compare(task, here):  # noqa: F811
     varied = "algorithm=dpsgd,extra,momentum_tracking optimizer.weight_decay=0.1,0,0.1"
     here(*f"{shared} {varied} zip=algorithm,optimizer.weight_decay".split())
     notes = experiments.compare("out", figure=False).notes
-    (optimum,) = [note for note in notes if "weight_decay=0.1, so" in note and "task.l2" in note]
-    assert "dpsgd" in optimum
-    assert "extra" not in optimum
+    assert any("not ranked, because the rows have different L2 penalties" in note for note in notes)
+    assert ["eval/average/suboptimality" in records.read(f"out/{job}").columns for job in range(3)] == [
+        True,
+        True,
+        False,
+    ]
     (meaning,) = [note for note in notes if "not the given L2 penalty" in note]
     assert meaning.startswith("row 3: ")
 

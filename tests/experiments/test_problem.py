@@ -105,11 +105,6 @@ def test_rounding_at_an_optimum_of_0_gets_no_caveat():
     assert not records.read(result.folder).notes
 
 
-def test_weight_decay_gets_a_caveat_on_the_metrics(capsys):
-    experiments.run(PROBLEM, weight_decay=0.1, **QUIET)
-    assert "metrics leave out the optimizer's weight_decay=0.1" in capsys.readouterr().err
-
-
 @pytest.mark.skipif(native.compiler() is None, reason="needs a C++ compiler")
 @pytest.mark.parametrize("task", [PROBLEM, pytest.param(MINE["Line"](), marks=pytest.mark.slow)])
 def test_a_run_compiles_a_task_object(task):

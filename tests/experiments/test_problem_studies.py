@@ -403,16 +403,16 @@ def test_a_target_below_the_rounding_of_the_loss_is_not_reached(dtype, spread, i
     assert "target" not in text
 
 
-def test_l1_gets_a_caveat_and_the_optimum_no_blame():
+def test_l1_counts_in_the_suboptimality_and_the_optimum_gets_no_blame():
     problem = Problem(lambda x, i: (x - i - 1).square().sum() / 2, 4, np.zeros(1), optimum=[1.5])
-    text = compare([run(problem, algorithm="prox_dgd", l1=1.0, rounds=50)])[1]
-    assert "leave out the penalty" in text
-    assert "does not minimize" not in text
+    result = run(problem, algorithm="prox_dgd", l1=1.0, rounds=50)
+    assert result.rows[0]["eval/average/suboptimality"] == pytest.approx(1.5**2 / 2)
+    assert "does not minimize" not in compare([result])[1]
 
 
-def test_a_problem_without_a_loss_gets_no_caveat_on_one():
+def test_a_problem_without_a_loss_keeps_its_distance():
     result = run(make("no_loss", metrics=None, optimum=STARTS[0]), algorithm="prox_dgd", l1=0.1, weight_decay=0.1)
-    assert "leave out" not in compare([result])[1]
+    assert "eval/average/distance" in result
 
 
 class OwnStart(gossip.Method):

@@ -1,4 +1,4 @@
-"""`objective=samples` moves the optimum of a linear task, and a method that minimizes another function gets a caveat."""
+"""`objective=samples` moves the optimum of a linear task, and so do the weights of a method."""
 
 import numpy as np
 import pytest
@@ -60,24 +60,14 @@ def test_exact_methods_reach_zero_and_leave_the_task_as_it_was(algorithm, tmp_pa
 
 
 @pytest.mark.integration
-def test_the_caveat_on_another_optimum_reaches_compare(tmp_path):
+def test_a_method_that_weights_the_workers_is_measured_at_the_ridge_solution(tmp_path):
     result = run(make_task(), tmp_path, algorithm="scaffold")
-    assert result["eval/average/distance"] == pytest.approx(float((RIDGE - make_task().optimum).norm()))
-    assert not find_caveats(run(make_task(), tmp_path, algorithm="kgt", rounds=1))
+    assert result.rows[0]["eval/average/distance"] == pytest.approx(float(RIDGE.norm()))
+    assert result["eval/average/distance"] < 1e-8
+    assert not find_caveats(result)
+    run(make_task(), tmp_path, algorithm="kgt", rounds=1)
     (note,) = [note for note in compare(str(tmp_path), figure=False).notes if "suboptimality and" in note]
-    assert all(words in note for words in ("over workers", "over samples", "objective=samples"))
-
-
-@pytest.mark.integration
-def test_own_weights_get_their_own_cure(tmp_path):
-    options = {"algorithm": "fedavg", "rounds": 1}
-    assert not find_caveats(run(make_task(), tmp_path, **options, **{"algorithm.samples": [1, 1, 1]}))
-    options["algorithm.samples"] = [3, 2, 1]
-    for result in (
-        run(make_task(), tmp_path, objective="samples", **options),
-        experiments.run(task="quadratic", n=3, accumulate=2, folder=tmp_path, progress=False, **options),
-    ):
-        assert "Leave out algorithm.samples" in find_caveats(result)[0]
+    assert all(words in note for words in ("not ranked", "different optima", "objective=samples"))
 
 
 def test_a_subclass_with_its_own_gradient_is_refused(tmp_path):
