@@ -1,5 +1,6 @@
 """Runs tests on several ranks, in processes or in threads. All waits have a time limit, and remaining processes are killed."""
 
+import atexit
 import contextlib
 import ctypes
 import fcntl
@@ -15,6 +16,7 @@ import sys
 import time
 import traceback
 import warnings
+import weakref
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +26,8 @@ import psutil
 import pytest
 import torch
 
+from gossip.clocks.live import clock
+from gossip.network.transports import deadlines, waiter
 from gossip.network.transports.transport import OPEN_TRANSPORTS
 from gossip.testing.threads import in_threads as in_threads
 from tests.support.assertions import compile_with_values, show_values
@@ -33,8 +37,16 @@ from tests.support.preloaded import PRELOADED
 # `gossip.connect`, so a run that has to wait for that timeout fails its test.
 PATIENCE = 240.0
 NEVER = 3600.0  # a timeout that must not expire: it is longer than a test may take
+# Python warns of each fork beside threads, such as those of gloo or pytest. A test whose subject is such a fork allows it.
+_FORK_WARNING = "This process .* is multi-threaded, use of fork"
+forks = pytest.mark.filterwarnings(f"ignore:{_FORK_WARNING}:DeprecationWarning")
 
 show_values()  # every process of the tests imports this package
+
+
+def allow_forks() -> None:
+    """Do what the mark `forks` does, in a process of `launch`."""
+    warnings.filterwarnings("ignore", _FORK_WARNING, DeprecationWarning)
 
 
 def slow_unless(soon: bool, *values):
@@ -223,6 +235,10 @@ def _script(rank, size, store, code, path, script_arguments) -> None:
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True, write_through=False)
     warnings.resetwarnings()
+    # multiprocessing has dropped the exit handlers that the imports of a real script register.
+    atexit.register(weakref.finalize._exitfunc)
+    for handler in (deadlines._await_running_calls, waiter._cancel_waits, clock._leave_open_clocks):
+        atexit.register(handler)
     sys.argv = ["-c", *script_arguments]
     status = 0
     try:
@@ -232,6 +248,7 @@ def _script(rank, size, store, code, path, script_arguments) -> None:
     except BaseException:
         traceback.print_exc()
         status = 1
+    gc.unfreeze()  # or Triton reports its frozen objects as leaks
     ctypes.pythonapi.Py_Exit(status)
 
 

@@ -24,7 +24,7 @@ from gossip.membership.rendezvous import PortRendezvous, Rendezvous
 from gossip.network.transports import default_group, tree
 from gossip.network.transports.connecting import abort_connections
 from gossip.network.transports.watched_store import WatchedStore
-from tests.support import PATIENCE, launch, slow_unless, until, values
+from tests.support import PATIENCE, allow_forks, launch, slow_unless, until, values
 
 TIMEOUT = 300  # longer than `launch` waits, so a run that needs it fails
 
@@ -37,6 +37,7 @@ def wrapped(transport, mixing, **options):
 
 def fork_children(folder):
     """A fork and a program that inherits all files; both outlive this process, until the folder's file `hold` is gone."""
+    allow_forks()
     if os.fork() == 0:
         os.close(1), os.close(2)
         until(lambda: not (folder / "hold").exists(), TIMEOUT)
@@ -84,6 +85,7 @@ def reads_a_loader(rank, size, store, algorithm, mixing, options):
     transport = gossip.connect(rank, size, store, timeout=TIMEOUT, elastic=True, min_workers=size)
     optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), algorithm, mixing, on_loss="continue", **options)
     multiprocessing.current_process()._config["daemon"] = False  # so that it may have children
+    allow_forks()
     for step in torch.utils.data.DataLoader(range(24), None, num_workers=1, multiprocessing_context="fork"):
         if (rank, step) == (0, 9):
             os.kill(os.getpid(), signal.SIGKILL)

@@ -23,7 +23,7 @@ from gossip.membership import sigterm
 from gossip.wrapping._epochs import spare
 from gossip.wrapping.base import get_manager
 from tests.releases.checkpoints import epochs as released
-from tests.support import NEVER, launch, slow_unless, until, values
+from tests.support import NEVER, forks, launch, slow_unless, until, values
 from tests.support.accelerator import launch_on_accelerator
 from tests.support.epoch_loops import average, step, wrap
 from tests.support.epoch_loops import path as path  # a fixture
@@ -141,6 +141,7 @@ def test_second_call_continues_the_epoch_in_which_the_first_was_left(path, last,
     assert (seen, optimizer.steps) == (list(range(6)) * 2, 12 // accumulation)
 
 
+@forks
 def test_persistent_workers_resume_in_the_same_order(path):
     def read(count, path):
         torch.manual_seed(0)
