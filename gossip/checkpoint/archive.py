@@ -5,6 +5,7 @@ import os
 import pickle
 import struct
 import sys
+import warnings
 import zipfile
 from collections import OrderedDict
 from dataclasses import replace
@@ -117,14 +118,20 @@ def load(path: Path, lazy: bool) -> Any:
         return LazyTensor.at(read, _get_file_offset(tensor), tensor.shape, strides, tensor.dtype)
 
     if lazy:
-        table = torch.load(path, map_location="meta", weights_only=True)
+        table = _load_on("meta", path)
         tensors = []
         map_tensors(tensors.append, table)
         if all(_get_file_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):
             table = map_tensors(to_lazy, table)
             table = {key: value if key in _LARGE else load_tensors(value) for key, value in table.items()}
             return map_tensors(lambda tensor: tensor if tensor.ndim else load_tensors(tensor), table)
-    return torch.load(path, map_location="cpu", weights_only=True)
+    return _load_on("cpu", path)
+
+
+def _load_on(device: str, path: Path) -> Any:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Validating sparse tensor invariants")  # torch announces each such check
+        return torch.load(path, map_location=device, weights_only=True)
 
 
 def _get_file_offset(tensor: Tensor) -> Any:

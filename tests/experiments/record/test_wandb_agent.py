@@ -141,7 +141,7 @@ def test_the_agent_command_outlasts_a_refused_job(sweep):
 
 @pytest.mark.integration
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Exception ignored in.*config-job")  # W&B leaves the file open
+@pytest.mark.filterwarnings("ignore:Exception ignored while finalizing file.*config-job")  # W&B leaves the file open
 def test_the_function_of_the_manual_outlasts_a_refused_job(sweep, monkeypatch):
     monkeypatch.setattr(pyagent.Agent, "HEARTBEAT_SLEEP_SECONDS", 0.2, raising=False)
     monkeypatch.setenv("WANDB_AGENT_MAX_INITIAL_FAILURES", "0")
@@ -156,7 +156,7 @@ def test_the_function_of_the_manual_outlasts_a_refused_job(sweep, monkeypatch):
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:Exception ignored in.*config-job")  # W&B leaves the file open
+@pytest.mark.filterwarnings("ignore:Exception ignored while finalizing file.*config-job")  # W&B leaves the file open
 def test_an_agent_gets_the_metrics_of_a_function_and_can_stop_it(sweep, monkeypatch):
     monkeypatch.setattr(pyagent.Agent, "HEARTBEAT_SLEEP_SECONDS", 0.2, raising=False)
     sweep.jobs = [job("dpsgd", rounds=10**7), job("adpsgd", optimizer={"weight_decay": 0.001}), job("choco_block_sign")]

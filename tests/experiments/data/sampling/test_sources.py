@@ -16,6 +16,7 @@ import experiments
 from experiments.data.partition import dirichlet
 from experiments.data.sampling import sources
 from experiments.data.tasks import own
+from tests.support import forks
 
 QUIET = {"folder": None, "progress": False}
 X, Y = torch.randn(24, 4, generator=torch.Generator().manual_seed(0)), torch.arange(24) % 2
@@ -66,6 +67,7 @@ def test_random_transforms_depend_only_on_seed_worker_and_step(train):
 
 
 @pytest.mark.integration
+@forks
 def test_num_workers_does_not_change_the_batches():
     here, ahead = task_of(Noisy()), task_of(Noisy(), num_workers=1)
     for step in (0, 1, 5, 6, torch.tensor([2, 0, 1])):

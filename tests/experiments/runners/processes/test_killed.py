@@ -31,10 +31,11 @@ def lines(folder):
     return [json.dumps({k: v for k, v in json.loads(line).items() if k != "seconds"}, sort_keys=True) for line in text]
 
 
-def command(folder, address):
+def command(folder, address, key):
     """The command in a process of its own, which finds all imports made, and whose workers come from the same fork server."""
     server = forkserver._forkserver
     server._forkserver_address, server.ensure_running = address, lambda: None
+    server._forkserver_authkey = key
     forkserver.ensure_running = server.ensure_running
     said = os.open(folder / "said.txt", os.O_CREAT | os.O_WRONLY)
     os.dup2(said, 1)
@@ -58,7 +59,8 @@ def test_killed_run_resumes_to_same_record_as_uninterrupted_run(tmp_path):
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
     forkserver.ensure_running()
-    process = context.Process(target=command, args=(tmp_path, forkserver._forkserver._forkserver_address))
+    server = forkserver._forkserver
+    process = context.Process(target=command, args=(tmp_path, server._forkserver_address, server._forkserver_authkey))
     process.start()
     try:
         until(
