@@ -19,6 +19,7 @@ from gossip.clocks.live.clock import Live
 from gossip.clocks.live.meeting import FINISH, Arrival, Verdict, attend, close_edges
 from gossip.devices import host_as_default
 from gossip.membership.live import LiveMember, LiveWorker
+from gossip.network.transports.counting import count_call
 from gossip.network.transports.transport import OutOfStep, PeerError, Transport
 from gossip.state.buffers import reset_nonfinite_statistics
 from gossip.state.metrics import average_metrics, has_state_metrics, read_metrics
@@ -32,17 +33,13 @@ from gossip.wrapping.model.modes import changes_weights, swap_in_training_mode, 
 from gossip.wrapping.model.row_state import restoring_buffers
 from gossip.wrapping.model.writes import Write, apply_write, distance, sketch
 from gossip.wrapping.options import LiveKeywords
-from gossip.wrapping.position.lateness import LateSteps
+from gossip.wrapping.position.lead import Lead
 from gossip.wrapping.preemption import Signal
 from graphs import Schedule, Topology, complete
 
 log = logging.getLogger("gossip")
 T = TypeVar("T")
 MEET = "meet the other workers"  # names the collectives of every meeting, whatever its reasons
-USE_UNTIL = (
-    "Let all loops end together, by `for batch in optimizer.until(steps, loader)`, and let the schedule follow the run, by "
-    "`scheduler = optimizer.follow(scheduler)`."
-)
 LEAVE_FRAMEWORK = (
     "Use a synchronous algorithm such as DPSGD, or loop over optimizer.until() with gossip.wrap or Accelerate."
 )
@@ -64,6 +61,7 @@ class LiveManager(Manager):
         z: the snapshot (1, d).
         final_step: once any worker has taken `final_step` steps, no more gradients are applied.
         finished: whether `finish` has returned.
+        reads_progress: whether the loop has read `mean_steps`, by which it can end together with the others.
     """
 
     clock = "live"
@@ -84,6 +82,8 @@ class LiveManager(Manager):
         self.reweight = options["reweight"]
         self.final_step = math.inf
         self.finished = False
+        self.reads_progress = False
+        self._max_lead = options["max_lead"]
         self._dropped = 0  # gradients after `final_step`
         self._refuses_steps = False
         self._error_in_average: int | None = None  # the id of the last exception that left `average_model`
@@ -102,6 +102,7 @@ class LiveManager(Manager):
             "edges": topology.edge_index.tolist(),
             "nonfinite": options["nonfinite"],
             "integrity": options["integrity"],
+            "max_lead": self._max_lead,
         }
         self._agree_on_run(algorithm, common)
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
@@ -126,7 +127,7 @@ class LiveManager(Manager):
             nonfinite=options["nonfinite"],
             integrity=options["integrity"],
         )
-        self._late_steps = LateSteps(self.live)
+        self._lead = Lead(self.live, self._max_lead, sorted(self._ranks))
         with self.live.hold() as x:
             self.z = x.clone()
         row.bind(self.z)
@@ -140,7 +141,7 @@ class LiveManager(Manager):
     def replace_clock(self, live: Live) -> None:
         """Use the clock `live` for all further steps and exchanges."""
         self.live = live
-        self._late_steps = LateSteps(live)
+        self._lead = Lead(live, self._max_lead, sorted(self._ranks))
 
     @property
     def steps(self) -> int:
@@ -153,6 +154,10 @@ class LiveManager(Manager):
         if self.joined_at is not None:
             return self.joined_at
         return self.live._run_total // self.schedule.n
+
+    def note_progress_read(self) -> None:
+        """Record that the script has read `mean_steps`. Before the first step, that may only give its loop's start."""
+        self.reads_progress |= self._has_stepped
 
     @property
     def most_steps(self) -> int:
@@ -186,6 +191,9 @@ class LiveManager(Manager):
         if self.member is not None:
             self.member.before_step()
         live = self.live  # only now, as the member may have replaced it
+        is_plain = self.until_at is None and self.final_step == math.inf
+        if is_plain and not self.reads_progress:
+            self._lead.wait(live)
         with live.hold() as x:
             grad = LoopGradient(self.row.whole, live.algorithm, evaluated, scale, x)
             has_ended = self.most_steps >= self.final_step
@@ -196,9 +204,8 @@ class LiveManager(Manager):
                 live.step(grad, self.z, lr_factor)
             if has_ended:
                 self._dropped += 1
-            elif self.until_at is None:
-                self._late_steps.record_step()
-        self._warn_of_lateness(at_end=False)
+        if is_plain:
+            self._lead.count_step(live)
         self.row.weights.refresh()
         self.row.weights.end_step()
         self._reset_nonfinite_buffers()
@@ -377,7 +384,8 @@ class LiveManager(Manager):
 
         def attend_once(transport: Transport) -> Verdict:
             live = self.live  # only now, as the member may have replaced it
-            verdict = attend(live, transport, arrival, MEET, rests=True)
+            with self._lead.meeting(live):
+                verdict = attend(live, transport, arrival, MEET, rests=True)
             if not written:
                 self._update_snapshot()  # before the barrier, after which neighbours may change x
             if self.member is None:  # A member's collectives end with a barrier.
@@ -388,7 +396,6 @@ class LiveManager(Manager):
             verdict = self.run_collective(attend_once)
             if verdict is None:
                 return None
-            self._late_steps.record_meeting()
             if not written or all(each.written == written for each in verdict.arrivals):
                 self._met_with = torch.empty(0)
             elif self._met_with is None:
@@ -491,8 +498,7 @@ class LiveManager(Manager):
     @changes_weights
     def finish(self, rounds: int | None, timeout: float | None = None) -> dict[str, Any]:
         """End the run together with the other workers, and return the report. See `LiveOptimizer.finish`."""
-        may_warn = not self.finished
-
+        count_call()  # so that this worker's other optimizers hold nobody back while it waits
         # Slower workers average with this one before they load weights too, so the write is made again when all have come.
         write = self.row.weights.find_pending_write() if self._is_between_loops else None
         can_add = write is not None and (write.before is not None or self._met_with is not None)
@@ -512,10 +518,7 @@ class LiveManager(Manager):
                     apply_write(self.live.algorithm, self.live.state, write._replace(weights=weights))
 
         def average(x: Tensor) -> Tensor:
-            nonlocal may_warn
-            own = self._is_late_at_end(), _digest(write)
-            late, written = zip(*self.transport.gather(own, "find the late workers"))
-            may_warn = not any(late[: self.transport.rank])  # Only the first late worker warns.
+            written = self.transport.gather(_digest(write), "compare the written weights")
             x = x.clone()
             if overwritten is not None and len(set(written)) > 1:  # Each rank has changed its own weights.
                 x += overwritten
@@ -532,8 +535,6 @@ class LiveManager(Manager):
                 self.transport.ends_with_barrier = self.live.all_finished
         self.refresh_model()
         self._reset_nonfinite_buffers()
-        if may_warn and self._is_late_at_end():
-            self._warn_of_lateness(at_end=True)
         if not self.finished:
             self._warn_of_dropped_gradients()
             if report["averaged"]:
@@ -559,22 +560,6 @@ class LiveManager(Manager):
                 if self.member is not None:  # it has been left out of the run
                     raise
                 log.info("%s", failure)  # The caller of that meeting raises it.
-
-    def _is_late_at_end(self) -> bool:
-        """Return whether this worker took many steps while others waited. Call it when all have finished."""
-        self._late_steps.record_meeting()
-        return self._late_steps.count(at_end=True) > 0
-
-    def _warn_of_lateness(self, at_end: bool) -> None:
-        if (late := self._late_steps.count(at_end)) and is_first_mention("lateness", about=self):
-            log.warning(
-                "Worker %d took %d of its %d steps after another worker had ended its loop or its epoch. That saves no time, "
-                "and pulls the model towards the data of the slowest workers. %s",
-                self.worker,
-                late,
-                self._late_steps.steps,
-                USE_UNTIL if self.final_step == math.inf else LEAVE_FRAMEWORK,
-            )
 
     def _warn_of_dropped_gradients(self) -> None:
         if self._dropped:

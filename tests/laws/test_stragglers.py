@@ -6,8 +6,6 @@ trains on alone takes the mean above 2.
 """
 
 import dataclasses
-import logging
-import logging.handlers
 import math
 from functools import partial
 
@@ -143,15 +141,14 @@ def test_cli_reweight_reduces_straggler_bias():
 LIVE = [cls for cls in ALGORITHMS if live(made(cls))]
 
 
-def live_run(transport, due, algorithm, reweight=False, ordinary=False):
+def live_run(transport, due, algorithm, reweight):
     """Run one worker's loop. It is paced by the shared times `due` (n,), so that the load of the machine does not matter."""
     rank = transport.rank
     x = torch.nn.Parameter(torch.zeros(16).double())
     optimizer = torch.optim.SGD([x], lr=0.15)
     optimizer = gossip.wrap(optimizer, algorithm, graphs.ring(4), transport=transport, clock="live", reweight=reweight)
-    scheduler = CosineAnnealingLR(optimizer, STEPS)
-    scheduler = scheduler if ordinary else optimizer.follow(scheduler)
-    for _ in range(STEPS) if ordinary else optimizer.until(STEPS):
+    scheduler = optimizer.follow(CosineAnnealingLR(optimizer, STEPS))
+    for _ in optimizer.until(STEPS):
         until(lambda: due[rank] <= due.min())
         x.grad = x.detach() - B[rank]
         optimizer.step()
@@ -169,37 +166,25 @@ def live_run(transport, due, algorithm, reweight=False, ordinary=False):
 
 def live_runs(rank, size, store, due):
     transport = gossip.connect(rank, size, store)
-    results = {}
-    handler = logging.handlers.BufferingHandler(1000)
-    logging.getLogger("gossip").addHandler(handler)
-    cases = [(cls.__name__, made(cls), reweight, False) for cls in LIVE for reweight in (False, True)]
-    cases.append(("ordinary", gossip.DPSGD(), False, True))
-    for times, (name, algorithm, reweight, ordinary) in zip(due, cases):
-        mean = live_run(transport, times, algorithm, reweight, ordinary)
-        results[name, reweight] = (
-            mean,
-            [r.getMessage() for r in handler.buffer if "had ended its loop" in r.getMessage()],
-        )
-        handler.flush()
+    cases = [(cls, reweight) for cls in LIVE for reweight in (False, True)]
+    results = {
+        (cls.__name__, reweight): live_run(transport, times, made(cls), reweight)
+        for times, (cls, reweight) in zip(due, cases)
+    }
     gossip.disconnect()
     return results
 
 
-def test_live_straggler_bias_matches_theory_or_warns(tmp_path):
-    due = torch.tensor(SECONDS).repeat(2 * len(LIVE) + 1, 1).share_memory_()
+def test_live_straggler_bias_matches_theory(tmp_path):
+    due = torch.tensor(SECONDS).repeat(2 * len(LIVE), 1).share_memory_()
     workers = values(launch(live_runs, 4, tmp_path, due, timeout=400))
     for cls in LIVE:
-        (plain, _), (reweighted, _) = (workers[0][cls.__name__, reweight] for reweight in (False, True))
+        plain, reweighted = (workers[0][cls.__name__, reweight] for reweight in (False, True))
         if adaptive(made(cls)):
             assert -0.05 < plain < reweighted < OPTIMUM + 0.05, cls
         else:
             assert plain == pytest.approx(STEP_WEIGHTED_MEAN, abs=0.08), cls
             assert reweighted == pytest.approx(OPTIMUM, abs=0.2), cls
-    warned = [(case, message) for results in workers for case, (_, messages) in results.items() for message in messages]
-    assert [case for case, _ in warned] == [("ordinary", False)]
-    assert warned[0][1].startswith("Worker 0 took")
-    assert "optimizer.until(steps, loader)" in warned[0][1]
-    assert workers[0]["ordinary", False][0] > 2  # the bias that the warning is about
 
 
 @pytest.mark.parametrize("chained", [False, True])

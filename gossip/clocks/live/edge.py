@@ -6,7 +6,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -21,6 +21,13 @@ from graphs import Topology, metropolis, slem
 
 MIX_BYTES = 1 << 22  # the final rounds send a model in pieces of this size
 _PROPOSAL = struct.Struct("=qqd")  # for an edge's final rounds: their number, a seed, and the probability of a loss
+
+
+class Pace(NamedTuple):
+    """Where a worker's loop is: the collectives that it has entered, and its steps since the last of them."""
+
+    calls: int = 0
+    steps: int = 0
 
 
 class EdgeClosed(Exception):
@@ -66,6 +73,7 @@ class Edge:
         self.number = self.step = self.kind = 0
         self.delivered = 0
         self.peer_answers = True
+        self.peer_pace = Pace()
         self._is_held = False  # whether a message of the neighbour waits for this worker
         self._peer_is_held = False  # the same at the other end, according to its last note
         self.begun = self.last_sent = time.monotonic()

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.clocks.live.edge import EdgeClosed
+from gossip.clocks.live.edge import EdgeClosed, Pace
 from graphs import Topology
 
 # Kinds of messages. MODEL begins an exchange, and ANSWER answers it. A restarted worker sends REQUEST to get a COPY of the
@@ -29,6 +29,7 @@ class Envelope(NamedTuple):
         received: the sender's `Edge.received`.
         answers: whether the sender has begun to answer exchanges, and does not rest.
         meetings: the sender's `StatusTable.meetings`.
+        pace: where the sender's loop is.
     """
 
     kind: int
@@ -36,11 +37,12 @@ class Envelope(NamedTuple):
     received: int
     answers: bool
     meetings: int = 0
+    pace: Pace = Pace()
 
     @classmethod
     def read(cls, header: Tensor) -> "Envelope":
-        kind, *_, meetings, length, received, answers = header.tolist()
-        return cls(kind, length, received, bool(answers), meetings)
+        kind, *_, meetings, calls, steps, length, received, answers = header.tolist()
+        return cls(kind, length, received, bool(answers), meetings, Pace(calls, steps))
 
 
 class StatusTable:
@@ -86,12 +88,20 @@ class StatusTable:
     @property
     def header_length(self) -> int:
         """The number of integers in a header."""
-        return 8 + 2 * self.topology.n
+        return 10 + 2 * self.topology.n
 
-    def make_header(self, kind: int, number: int, length: int = 0, received: int = 0, answers: bool = True) -> Tensor:
+    def make_header(
+        self,
+        kind: int,
+        number: int,
+        length: int = 0,
+        received: int = 0,
+        answers: bool = True,
+        pace: tuple[int, int] = (0, 0),
+    ) -> Tensor:
         """Return an int64 message header: an `Envelope`, the sender, the exchange number, and all step counts and states."""
         with self._lock:
-            table = *self._steps.tolist(), *self._states.tolist(), self._called, self.meetings
+            table = *self._steps.tolist(), *self._states.tolist(), self._called, self.meetings, *pace
         return torch.from_numpy(np.array((kind, self.rank, number, *table, length, received, answers), dtype=np.int64))
 
     def update(self, header: Tensor, sender: int) -> tuple[int, int]:
@@ -100,7 +110,7 @@ class StatusTable:
         Raises:
             EdgeClosed: the header is invalid. The table is unchanged.
         """
-        kind, claimed, number, *table, called, meetings, _, _, _ = header.tolist()
+        kind, claimed, number, *table, called, meetings, _, _, _, _, _ = header.tolist()
         steps = table[: self.topology.n]
         states = table[self.topology.n :]
         with self._lock:

@@ -52,18 +52,18 @@ class ScriptCollectives:
         self._mark = None
 
     def restart(self, count: int = 0) -> None:
-        self._mark = (count, self._read_total())
+        self._mark = (count, self.read_total())
 
     def end_batch(self) -> None:
         if self._mark is not None:
             count, before = self._mark
-            total = self._read_total()
+            total = self.read_total()
             self._mark = (count + (total > before), total)
 
     def count(self) -> int:
         if self._mark is None:
             return 0
-        total = self._read_total()
+        total = self.read_total()
         mark = self._mark  # again, as another thread may have stopped meanwhile, and then made calls
         return 0 if mark is None else mark[0] + (total > mark[1])
 
@@ -77,7 +77,8 @@ class ScriptCollectives:
         if is_counting:
             self.restart(count)
 
-    def _read_total(self) -> int:
+    def read_total(self) -> int:
+        """Return the number of single calls so far."""
         total = _CALLS[self._thread]
         for reference in self._groups:
             if (group := reference()) is not None:
