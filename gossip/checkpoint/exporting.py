@@ -39,6 +39,7 @@ def export(
     model: nn.Module | None = None,
     worker: int | None = None,
     module: str | int | None = None,
+    strict: bool = True,
 ) -> dict[str, Tensor]:
     """Return the averaged model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
 
@@ -58,6 +59,7 @@ def export(
         worker: the id of a worker, whose own model and buffers are exported in place of the average.
         module: the name of a module of `register_state`, such as "ema", which is exported in place of the model. If the saved
             optimizers have different models, as in a GAN, the position in their list of the one whose model is exported.
+        strict: whether to refuse a `model` with buffers that the checkpoint lacks. With False, the export takes them from it.
 
     Raises:
         CheckpointError: the file is damaged, does not fit `model`, or needs one.
@@ -70,7 +72,7 @@ def export(
     >>> nn.Linear(2, 1).load_state_dict(gossip.export(f"{folder}/run.pt"))
     <All keys matched successfully>
     """
-    weights = build_state_dict(read_tables(find_files(path, out)), model, worker, module)
+    weights = build_state_dict(read_tables(find_files(path, out)), model, worker, module, strict)
     if out is not None:
         write_state_dict(weights, Path(out))
     return weights
@@ -108,6 +110,7 @@ def build_state_dict(
     model: nn.Module | None = None,
     worker: int | None = None,
     module: str | int | None = None,
+    strict: bool = True,
 ) -> dict[str, Tensor]:
     """Build the state dict that `export` returns from the result of `read_tables`."""
     with explain_load_errors("model"):
@@ -123,12 +126,12 @@ def build_state_dict(
     if isinstance(module, str):
         table = _find_registered(optimizers, module)
         with explain_load_errors(module):
-            weights = _build_registered(table, module, model, worker)
+            weights = _build_registered(table, module, model, worker, strict)
     else:
         optimizers = _select_model(optimizers, module)
         table = optimizers[0][0]
         with explain_load_errors("model"):
-            weights = _build_model(optimizers, model, worker)
+            weights = _build_model(optimizers, model, worker, strict)
     _warn_of_averaging(table, len(_choose_rows(table, worker)), worker)
     return weights
 
@@ -153,13 +156,15 @@ def _find_registered(optimizers: list[list[dict[str, Any]]], name: str) -> dict[
     )
 
 
-def _build_registered(table: dict[str, Any], name: str, model: nn.Module | None, worker: int | None) -> dict[str, Any]:
+def _build_registered(
+    table: dict[str, Any], name: str, model: nn.Module | None, worker: int | None, strict: bool
+) -> dict[str, Any]:
     """Build the state dict of a module that was passed to `register_state`, averaged or for one worker."""
     saved = [table["workers"][row]["registered_modules"] for row in _choose_rows(table, worker)]
     weights = average_modules([{name: modules[name]} for modules in saved], version=get_saved_version(table))[name]
     if model is None:
         return weights
-    _warn_of_supplied(model, weights, table)
+    _check_supplied(model, weights, table, strict)
     return _complete_state_dict(weights, model)
 
 
@@ -180,7 +185,9 @@ def _select_model(optimizers: list[list[dict[str, Any]]], position: int | None) 
     return [optimizers[owner], *(optimizers[i] for i in range(len(owners)) if owners[i] == owner and i != owner)]
 
 
-def _build_model(optimizers: list[list[dict[str, Any]]], model: nn.Module | None, worker: int | None) -> dict[str, Any]:
+def _build_model(
+    optimizers: list[list[dict[str, Any]]], model: nn.Module | None, worker: int | None, strict: bool
+) -> dict[str, Any]:
     """Build the state dict of the model that the saved optimizers train. Each has one checkpoint dictionary per shard."""
     tables, *others = optimizers
     weights = _join_changed(tables, model, worker) | _join_rows(tables, model, worker)
@@ -191,7 +198,7 @@ def _build_model(optimizers: list[list[dict[str, Any]]], model: nn.Module | None
         return weights
     complete = _complete_state_dict(weights, model)
     if "workers" in tables[0]:  # only `gossip.save` can miss trained values; the command saves all that its runs change
-        _warn_of_supplied(model, weights, tables[0])
+        _check_supplied(model, weights, tables[0], strict)
     return complete
 
 
@@ -315,20 +322,15 @@ def _warn_of_missing(weights: dict[str, Tensor], table: dict[str, Any]) -> None:
     model_keys = set((first.get("layout") or {}).get("keys", ()))
     missing = sorted(model_keys - weights.keys())
     has_unnamed_buffers = not first.get("layout") and first.get("buffers")
-    if "workers" in table and not model_keys and not first.get("buffers"):
-        log.warning(
-            "wrap did not get model=, so the export lacks frozen parameters and buffers, such as BatchNorm statistics, if the "
-            "model has any."
-        )
-    elif missing or has_unnamed_buffers or (not model_keys and first.get("frozen")):
+    if missing or has_unnamed_buffers or (not model_keys and first.get("frozen")):
         log.warning(
             "The export lacks frozen parameters or some buffers%s. Load it with strict=False, or pass the model.",
             f" ({_format_names(missing)})" if missing else "",
         )
 
 
-def _warn_of_supplied(model: nn.Module, weights: dict[str, Any], table: dict[str, Any]) -> None:
-    """Warn about values that the export takes from `model`, except for frozen parameters that appear to match the run's."""
+def _check_supplied(model: nn.Module, weights: dict[str, Any], table: dict[str, Any], strict: bool) -> None:
+    """Warn of parameters that the export takes from `model`, unless they appear to match the run's. Refuse such buffers."""
     state_dict = {strip_wrappers(key): value for key, value in model.state_dict(keep_vars=True).items()}
     exported = {id(state_dict[key]) for key in weights if key in state_dict}
     digests: dict[str, set[str]] = {}
@@ -356,13 +358,14 @@ def _warn_of_supplied(model: nn.Module, weights: dict[str, Any], table: dict[str
             "model with the same frozen weights.",
             _format_names(parameters),
         )
-    buffers = [strip_wrappers(name) for name, b in model.named_buffers() if id(b) not in exported]
-    buffers = [name for name in buffers if name in state_dict and state_dict[name].layout == torch.strided]
-    if buffers:
-        log.warning(
-            "The checkpoint does not hold the buffers %s, so the export has those of the given model. To save buffers, pass "
-            "model= to wrap.",
-            _format_names(buffers),
+    supplied = {strip_wrappers(name): b for name, b in model.named_buffers() if id(b) not in exported}
+    buffers = [
+        name for name, b in supplied.items() if name in state_dict and b.layout == torch.strided and not b.is_quantized
+    ]
+    if buffers and strict:
+        raise CheckpointError(
+            f"The checkpoint does not hold the buffers {_format_names(buffers)}, as wrap did not get the whole model as model=. "
+            "If those of the given model are right, call gossip.export with strict=False."
         )
 
 

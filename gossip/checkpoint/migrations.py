@@ -71,7 +71,8 @@ Version 19 added the traffic of all workers, with the absent ones: `ledger` to t
 runs with faults, and `gossip_ledger` to a wrapped worker. Without it, the meters and `sent` give that traffic. Synchronous runs
 also have `missed_steps` once a worker has been absent, and their timeline has `paused` while an idle worker is paused.
 
-Version 20 names the classes in `run` by the modules of 0.21.0.
+Version 20 names the classes in `run` by the modules of 0.21.0. It added `optimizer_defaults` to a wrapped worker: the numbers
+that its optimizer was built with.
 
 The note of `rotation.py` has its own version. Version 2 added that field and `inode`, which is unknown in version 1.
 """
@@ -208,6 +209,11 @@ def upgrade_leaves(
     missing = {name.removeprefix(prefix) for name in needed if name.startswith(prefix)} - state.keys()
     _add_new_leaves(state, missing, steps, local_steps)
     return leaves | {prefix + name: leaf for name, leaf in state.items()}
+
+
+def may_lack_buffers(version: int, layout: Mapping[str, Any] | None, buffers: Sequence[Tensor]) -> bool:
+    """Return whether a worker was saved without its model, which versions before 20 allowed even if that had buffers."""
+    return version < 20 and not buffers and not (layout or {}).get("keys")
 
 
 def _drop_step_counts(leaves: Mapping[str, Any], plain: Mapping[str, Any]) -> dict[str, Any]:

@@ -28,6 +28,7 @@ _OTHER_KEYS = {
     "other_optimizers",
     "run_progress",
     "loop",
+    "optimizer_defaults",
 }
 # An entry of the first parameter group. Unlike the other keys of a state dict, it survives a load into a plain optimizer.
 WRAPPED_MARK = "gossip_wrapped"

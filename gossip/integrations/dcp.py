@@ -6,7 +6,8 @@ import torch
 
 from gossip.checkpoint import CheckpointError, random_state, set_random_state
 from gossip.network.serialization import decode, encode
-from gossip.wrapping.base import WrappedOptimizer, get_state_manager
+from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manager
+from gossip.wrapping.manager import refuse_partial_checkpoint
 
 
 class GossipState:
@@ -36,6 +37,7 @@ class GossipState:
             raise TypeError(
                 f"GossipState got a {type(optimizer).__name__}. Pass the optimizer that gossip.wrap returned."
             )
+        refuse_partial_checkpoint("GossipState", [get_manager(optimizer)])
         self.optimizer = optimizer
         self.random = random
         transport = optimizer.transport

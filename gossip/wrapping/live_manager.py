@@ -155,8 +155,12 @@ class LiveManager(Manager):
             return self.joined_at
         return self.live._run_total // self.schedule.n
 
+    def average_steps(self, steps: Iterable[int]) -> int:
+        """Return `mean_steps` for the members' `steps`, which lack those of absent workers and count a donor's twice."""
+        return (sum(steps) + self.live._other_steps) // self.schedule.n
+
     def note_progress_read(self) -> None:
-        """Record that the script has read `mean_steps`. Before the first step, that may only give its loop's start."""
+        """Record that the script has read the run's progress. Before the first step, that may only give its loop's start."""
         self.reads_progress |= self._has_stepped
 
     @property
@@ -180,7 +184,7 @@ class LiveManager(Manager):
             )
         if self._refuses_steps:
             self.refuse_inside_average("step()")
-        elif self._inside_average:  # that of an integration
+        elif self.is_inside_average:  # that of an integration
             self.row.warn_once(
                 "step() was called inside average_model(). It updates this worker's own weights, and the model shows those "
                 "for the rest of the block. Leave the block first."

@@ -120,6 +120,10 @@ class RegisteredState:
         if later := {name: state for name, state in saved.items() if name not in self._objects}:
             self.receive_values(later, groups)
 
+    def was_loaded(self, name: str) -> bool:
+        """Return whether the checkpoint that was loaded since the last step held an object of this name."""
+        return name in self._loaded_objects
+
     def undo_changes(self, before: dict[str, Any]) -> None:
         """After a resume, load those objects again that have changed since `capture_objects` returned `before`.
 

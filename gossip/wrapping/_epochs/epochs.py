@@ -108,8 +108,8 @@ def epochs[Batch](
             the ranks' numbers differ, all take their mean. In lockstep with `interval`, the default is `len(batches)`. A loader
             that repeats for ever needs `steps=len(loader)`.
         checkpoint: a file from which the run resumes if it exists, and to which it is saved after each epoch's body. It
-            also holds all objects of `register_state`, among which may be other wrapped optimizers. With another number of
-            workers, all resume from the average model.
+            also holds all objects of `register_state`, among which may be other wrapped optimizers, and the torch schedulers
+            that these optimizers have when the loop begins. With another number of workers, all resume from the average model.
 
             A resume neither adds parameter groups nor unfreezes layers. So call `add_param_group` before the loop, also for
             frozen layers, and unfreeze them under `if epoch >= 5`, not `== 5`.

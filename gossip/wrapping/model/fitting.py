@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from gossip.checkpoint.description import strip_wrappers, view_parameters
 from gossip.checkpoint.lazy import map_tensors
-from gossip.checkpoint.migrations import infer_description, lists_frozen, upgrade_leaves
+from gossip.checkpoint.migrations import infer_description, lists_frozen, may_lack_buffers, upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model.model_row import ModelRow
@@ -78,7 +78,6 @@ def fit_to_row(
     buffers = _match_buffers(state, row, layout["buffers"])
     state = _reorder_columns(state, row, layout["parameters"], order)
     state = replace(state, changed_parameters=_match_changed(state, row))
-    _warn_of_other_frozen(state.frozen, frozen_digests(row))
     return replace(state, inner=inner, layout=layout | {"buffers": dict.fromkeys(buffers)}, buffers=[*buffers.values()])
 
 
@@ -208,6 +207,11 @@ def _match_buffers(state: WorkerState, row: ModelRow, current: dict[str, list[st
     """
     if state.buffers is None:
         return {}
+    if current and may_lack_buffers(state.version, state.layout, state.buffers):
+        log.warning(
+            "The run was saved without model=, so its buffers are lost, and those of this model keep their values."
+        )
+        return {}
     reason = "the model has other buffers here, or model=… was given to wrap in one of the two"
     if state.layout is not None and row.model is not None:
         saved = dict(zip(state.layout["buffers"], state.buffers, strict=True))
@@ -288,14 +292,14 @@ def _match_changed(state: WorkerState, row: ModelRow) -> dict[str, Tensor]:
     return matched
 
 
-def _warn_of_other_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
-    """Warn about the first frozen parameter whose digest differs from the saved one."""
+def check_frozen(state: WorkerState, row: ModelRow) -> None:
+    """Raise `StateMismatch` if a frozen parameter, which `state` does not hold, had other values when that was saved."""
+    saved, frozen = state.frozen, frozen_digests(row)
     there = dict(zip(_strip_prefixes(list(saved)), saved.values()))
     for stem, (name, digest) in zip(_strip_prefixes(list(frozen)), frozen.items()):
         if saved.get(name, there.get(stem, digest)) not in (digest, ""):
-            log.warning(
-                "The frozen %s had other values when the run was saved. A checkpoint does not contain parameters that have not "
-                "changed since wrap. Load them before wrap, or initialise them with the same seed.",
-                name,
+            raise StateMismatch(
+                f"the frozen {name} had other values or another dtype when the run was saved. A checkpoint does not hold "
+                "parameters that have not changed since wrap, so load them first, or initialise them with the same seed. To "
+                "continue with the present ones, load with strict=False, also before epochs()"
             )
-            return

@@ -29,10 +29,11 @@ from graphs.signatures import read_signature
 
 log = logging.getLogger("gossip")
 WRAPPED: "weakref.WeakSet[torch.optim.Optimizer]" = weakref.WeakSet()
-DDP_WARNING = (
-    "DistributedDataParallel (DDP) averages the gradients of the same ranks that gossip, so their models stay equal and gossip "
-    "does nothing. Train the plain model. In a framework, use gossip.integrations.lightning.GossipStrategy, "
-    "gossip.integrations.transformers.GossipTrainer or gossip.integrations.accelerate.prepare."
+DDP_ERROR = (
+    "DistributedDataParallel (DDP) averages the gradients of the same ranks that gossip, so their models would stay equal and "
+    "gossip would do nothing. Train the plain model, and pass it to wrap as model=. In a framework, use "
+    "gossip.integrations.lightning.GossipStrategy, gossip.integrations.transformers.GossipTrainer or "
+    "gossip.integrations.accelerate.prepare."
 )
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from gossip.algorithm import State
 from gossip.checkpoint.schema import DIGESTED
-from gossip.checkpoint.state import WRAPPED_MARK, add_wrapped_mark
+from gossip.checkpoint.state import add_wrapped_mark
 from gossip.devices import users_default
 from gossip.method.other_steps import refuse_other_steps
 from gossip.method_hooks import is_method, replace_options, steps_optimizer
@@ -36,7 +36,6 @@ from gossip.wrapping.model.guards import (
 )
 from gossip.wrapping.model.parameters import is_sharded, list_addresses, list_parameters, local_shard, parameter_names
 from gossip.wrapping.model.weights import ModelWeights
-from gossip.wrapping.position.batches import pop_position
 
 log = logging.getLogger("gossip")
 
@@ -90,7 +89,6 @@ class ModelRow(RowOptimizer):
         self._remembers_model = False  # whether the algorithm's state holds earlier weights
         self._stepping = False
         self.changes = ChangeTracker(model)
-        self._warn_of_wrapped_state()
         self.update_parameters()
         trainable = [p for p in self.all_params if p.requires_grad]
         if self.all_params and not trainable:
@@ -103,17 +101,6 @@ class ModelRow(RowOptimizer):
             vars(optimizer).update(parameters_as_bucket_view=False, _buckets=[])
             log.warning("wrap keeps the parameters in its own buffer, so it turns off parameters_as_bucket_view.")
         self.storage_guard = StaleStorageGuard(optimizer, self.params)
-
-    def _warn_of_wrapped_state(self) -> None:
-        """Warn if the state dict of a wrapped optimizer was loaded before `wrap`, and remove its entries from the groups."""
-        pop_position(self.optimizer.param_groups)
-        marks = [group.pop(WRAPPED_MARK, False) for group in self.optimizer.param_groups]
-        if any(marks):
-            log.warning(
-                "The state dict of a wrapped optimizer was loaded before wrap. The workers lose their progress: all start from "
-                "rank 0's model and moments (unless broadcast=False), and the algorithm's state and step count start anew. To "
-                "resume, call gossip.save on every rank, and gossip.load after wrap."
-            )
 
     # -- the parameters and their columns ----------------------------------------------------------------------------
 

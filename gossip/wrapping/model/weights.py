@@ -104,8 +104,8 @@ class ModelWeights:
             copy_all(list(self._aligned), list(self._aligned.values()))
 
     @contextlib.contextmanager
-    def borrow_row(self) -> Iterator[None]:
-        """Within this context, allow any change to the shown row. Then restore the model, including its pending writes."""
+    def borrow_row(self) -> Iterator[Tensor]:
+        """Yield a copy of the shown row, and allow any change to that. Then restore the model, including its pending writes."""
         original = self.shown.clone()
         moved = [(p.data, p.data.clone()) for p, _ in self.guard.find_moved()]
         watcher = self.watcher
@@ -113,7 +113,7 @@ class ModelWeights:
         self.watcher = None
         self._borrowed = {memory.data_ptr() for memory, _ in moved}
         try:
-            yield
+            yield original
         finally:
             self.shown.detach().copy_(original)
             self.refresh()

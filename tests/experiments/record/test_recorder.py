@@ -6,6 +6,7 @@ import math
 import os
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pytest
 import torch
@@ -16,7 +17,8 @@ import graphs
 from experiments.record import recorder, records, writing
 from experiments.record.files import MAX_KEYS
 from experiments.record.reporting import progress
-from tests.support import launch, script, values
+from gossip.wrapping.base import get_manager
+from tests.support import launch, script, until, values
 
 
 def _loops(rank, size, store, folder):
@@ -252,20 +254,100 @@ def test_the_record_of_another_training_is_moved_aside_whole(wrap, caplog):
     assert "run.former-2" in caplog.text
 
 
-def test_a_resume_warns_only_of_changed_settings(wrap, caplog):
-    for lr, epochs in ((0.1, 1), (0.1, 2), (0.5, 2)):
-        assert not caplog.messages
-        optimizer, step = wrap(lr=lr)
-        gossip.load("run.pt", optimizer, optional=True)
-        with experiments.Recorder(optimizer, "run", epochs=epochs, sizes=(1, 2), out=Path("out")) as record:
-            step()
-            record.log(loss=lr)
-        gossip.save("run.pt", optimizer)
-    assert column("train/loss") == [0.1, 0.1, 0.5]
-    assert "with optimizer.lr=0.5 instead of 0.1. A checkpoint restores its own learning rate." in caplog.text
-    with experiments.Recorder(optimizer, "run", sizes=(1, 3)):
-        assert "sizes=" in caplog.messages[-1]
-        assert "learning rate" not in caplog.messages[-1]
+def resume(wrap, folder="run", rate=0.1, algorithm=None, **config):
+    optimizer, step = wrap(algorithm, rate)
+    gossip.load("run.pt", optimizer, optional=True)
+    with experiments.Recorder(optimizer, folder, **config) as record:
+        step()
+        record.log(loss=rate)
+    gossip.save("run.pt", optimizer)
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ({"rate": 0.5}, "lr=0.1 instead of 0.5"),
+        ({"rate": 0.5, "folder": "other"}, "lr=0.1 instead of 0.5"),
+        ({"algorithm": gossip.Choco(gamma=0.2)}, "algorithm.gamma=0.2 instead of 0.5"),
+        ({"seed": 1}, "seed=1 instead of 0"),
+        ({"dropout": 0.5}, "dropout=0.5 instead of None"),
+    ],
+)
+def test_a_resume_with_other_settings_is_refused(wrap, change, named):
+    settings = {"algorithm": gossip.Choco(gamma=0.5)}
+    resume(wrap, **settings)
+    before = Path("run", records.METRICS).read_bytes()
+    with pytest.raises(ValueError, match=f"{named}.*may_change"):
+        resume(wrap, **settings | change)
+    assert (Path("run", records.METRICS).read_bytes(), Path("other").exists()) == (before, False)
+    resume(wrap, **settings | change, may_change=named.partition("=")[0])
+    assert column("round", change.get("folder", "run"))[-1] == 2
+
+
+def test_a_resume_may_be_longer_and_have_another_batch_or_library(wrap, caplog):
+    resume(wrap, epochs=1, max_steps=5, batch_size=8, sizes=(1, 2))
+    run = records.read("run")
+    del run.header["config"]["optimizer"]["maximize"]
+    writing.Writer("run", run.header, None, True, run.rows).finish()
+    resume(wrap, epochs=2, max_steps=9, batch_size=8, sizes=(1, 2))
+    assert not caplog.messages
+    resume(wrap, epochs=2, max_steps=9, batch_size=16, sizes=(1, 2))
+    assert column("round") == [1, 2, 3]
+    assert "continues with batch_size=16 instead of 8" in caplog.text
+
+
+def _log_inside_average(rank, size, store, folder):
+    transport = gossip.connect(rank, size, store)
+    distances = []
+    for algorithm in (gossip.DPSGD(), gossip.Choco(), gossip.ADPSGD()):
+        x = torch.nn.Parameter(torch.tensor([2.0 * rank]))
+        optimizer = gossip.wrap(torch.optim.SGD([x]), algorithm, graphs.path(2), transport=transport, broadcast=False)
+        with experiments.Recorder(optimizer, folder / type(algorithm).__name__) as record, optimizer.average_model():
+            row = record.log({"x": x})
+            with pytest.raises(RuntimeError, match="Recorder.log with a function was called inside"):
+                record.log(lambda: {"loss": 0})
+        distances.append((row["eval/average/x"], row["consensus/distance"], x.item()))
+        optimizer.finish()
+    gossip.disconnect()
+    return distances
+
+
+@pytest.mark.integration
+def test_a_log_inside_the_average_has_the_distance_of_the_workers_own_models(tmp_path):
+    assert values(launch(_log_inside_average, 2, tmp_path, tmp_path)) == [[(1, 1, 0)] * 3, [(1, 1, 2)] * 3]
+
+
+def _log_while_a_worker_joins(rank, size, store, folder, algorithm):
+    if rank == 2:
+        until((folder / "begun").exists)
+    gossip.connect(rank, size, store.removeprefix("file://"), elastic=True, start_after=2)
+    x = torch.nn.Parameter(torch.zeros(1))
+    optimizer = gossip.wrap(torch.optim.SGD([x]), algorithm, graphs.path(3), on_loss="continue")
+    rounds = []
+    with experiments.Recorder(optimizer, folder / "run") as record:
+        for epoch in optimizer.epochs(range(10), 10**6):
+            for _ in epoch:
+                x.grad = torch.ones(1)
+                optimizer.step()
+            rounds.append((record.log(epoch=epoch.number)["round"], get_manager(optimizer).mean_steps))
+            (folder / "begun").touch()
+            if len(optimizer.members) == 3:
+                break
+        optimizer.finish()
+    gossip.disconnect()
+    return rounds
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.ADPSGD()], ids=["lockstep", "live"])
+def test_an_elastic_record_has_the_whole_graph_and_the_rounds_of_the_run(algorithm, tmp_path):
+    rounds, means = zip(*values(launch(_log_while_a_worker_joins, 3, tmp_path, tmp_path, algorithm))[0])
+    run = records.read(tmp_path / "run")
+    assert (run.config["n"], run.header["spectral_gap"]) == (
+        3,
+        pytest.approx(1 / 3) if algorithm == gossip.DPSGD() else ANY,
+    )
+    assert rounds == means
 
 
 def test_a_recorder_before_the_checkpoint_of_epochs_gets_advice_that_works(wrap):

@@ -6,6 +6,7 @@ import time
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ import gossip
 import graphs
 from experiments import export as export_command
 from gossip.checkpoint.average import average_modules
+from gossip.integrations.dcp import GossipState
 from gossip.wrapping.model.changes import compute_checksum
 from tests.support import launch, values
 from tests.support.wrapped_threads import wrapped_in_threads
@@ -136,14 +138,44 @@ def test_frozen_weights_are_not_copied_and_are_saved_only_if_changed(wrap):
     assert list(optimizer.worker_state().changed_parameters) == ["0.0.weight"]
 
 
-def test_save_and_export_warn_of_buffers_without_a_model(wrap, path, caplog):
+@pytest.mark.parametrize("lost", ["1.running_mean", "0.weight"])
+def test_a_checkpoint_that_would_lack_part_of_the_model_is_refused(wrap, path, lost):
     model = network()
+    optimizer = wrap(SGD(model.parameters() if "running" in lost else model[1:].parameters()), None)
+    for call in (
+        lambda: gossip.save(path, optimizer),
+        lambda: gossip.load(path, optimizer, optional=True),
+        lambda: next(optimizer.epochs(range(2), 1, checkpoint=path)),
+        lambda: GossipState(optimizer),
+        optimizer.preempted,
+    ):
+        with pytest.raises(ValueError, match=f"would lack .*{lost[2:]}. Pass model= to wrap"):
+            call()
+    assert not path.exists()
+
+
+def test_a_model_that_its_optimizer_holds_whole_needs_no_keyword(wrap, path, caplog):
+    model = nn.Linear(4, 3)
     gossip.save(path, wrap(SGD(model.named_parameters()), None))
-    assert "Buffers, such as BatchNorm statistics, are not saved" in caplog.text
-    gossip.export(path)
-    assert "export lacks frozen parameters and buffers" in caplog.text
-    gossip.export(path, model=network())
-    assert "does not hold the buffers 1.running_mean" in caplog.text
+    assert_equal(gossip.export(path), weights_of(model))
+    assert not caplog.text
+
+
+def test_a_former_checkpoint_without_buffers_loads_and_is_exported_only_on_request(wrap, path, caplog):
+    model, resumed = network(), network(1)
+    optimizer = wrap(SGD(model.named_parameters()), None)
+    train(model, optimizer)
+    with mock.patch("gossip.wrapping.saving.refuse_partial_checkpoint"):
+        gossip.save(path, optimizer)
+    table = gossip.checkpoint.read(path)
+    table["workers"][0]["gossip_version"] = 19
+    gossip.checkpoint.write(path, table | {"version": 19})
+    with pytest.raises(gossip.CheckpointError, match="does not hold the buffers 1.running_mean.*strict=False"):
+        gossip.export(path, model=resumed)
+    assert_equal(dict(gossip.export(path, model=model, strict=False)), weights_of(model))
+    gossip.load(path, wrap(SGD(resumed.parameters()), resumed))
+    assert_equal(resumed[0].weight, model[0].weight)
+    assert "its buffers are lost" in caplog.text
 
 
 @pytest.mark.parametrize("freeze", [False, True])
@@ -333,7 +365,7 @@ def test_average_model_includes_extra_modules_only_on_request():
 
 
 @pytest.mark.parametrize("source", ["wrapped", "inner"])
-def test_wrap_warns_if_gossip_state_was_loaded_before_wrapping(wrap, caplog, source):
+def test_wrap_refuses_gossip_state_that_was_loaded_before_wrapping(wrap, caplog, source):
     model = network()
     plain = SGD(model.parameters(), lr=0.1, momentum=0.9)
     plain.load_state_dict(plain.state_dict())
@@ -346,8 +378,8 @@ def test_wrap_warns_if_gossip_state_was_loaded_before_wrapping(wrap, caplog, sou
     model = network()
     resumed = SGD(model.parameters())
     resumed.load_state_dict(optimizer.state_dict() if source == "wrapped" else plain.state_dict())
-    assert wrap(resumed, model).param_groups[0].keys() == optimizer.param_groups[0].keys()
-    assert "The workers lose their progress" in caplog.text
+    with pytest.raises(ValueError, match="loaded before wrap.*gossip.save"):
+        wrap(resumed, model)
 
 
 @pytest.mark.parametrize("sharded", [False, True])

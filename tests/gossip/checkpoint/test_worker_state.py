@@ -164,7 +164,7 @@ def test_overriding_worker_state_changes_what_is_saved(wrap, tmp_path):
 
 
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
-def test_loading_another_workers_state_warns_except_when_joining(wrap, caplog, clock):
+def test_loading_another_workers_state_is_refused_except_when_joining(wrap, caplog, clock):
     model, other = Layers(), Layers()
     donor, newcomer = wrap(model, clock=clock), wrap(other, clock=clock)
     train(model, donor)
@@ -174,10 +174,8 @@ def test_loading_another_workers_state_warns_except_when_joining(wrap, caplog, c
     newcomer.load_worker_state(WorkerState.from_dict(saved).for_newcomer())
     torch.testing.assert_close(train(other, newcomer), train(model, donor), rtol=0, atol=0)
     assert not caplog.text
-    newcomer.load_state_dict(saved)
-    assert all(
-        words in caplog.text for words in ("of worker 2", "GossipStrategy", "GossipTrainer", "accelerate.prepare")
-    )
+    with pytest.raises(ValueError, match="of worker 2.*gossip.save.*GossipStrategy.*GossipTrainer.*accelerate.prepare"):
+        newcomer.load_state_dict(saved)
 
 
 def test_an_export_has_the_keys_and_dtypes_of_the_model(wrap, tmp_path, caplog):

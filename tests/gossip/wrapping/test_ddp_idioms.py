@@ -138,6 +138,12 @@ def test_state_dict_inside_the_average_says_where_to_save(alone):
         optimizer.state_dict()
 
 
+def test_a_wrapped_state_may_be_loaded_before_wrap_if_all_workers_share_it(alone):
+    plain = torch.optim.Adam(net().parameters())
+    plain.load_state_dict(wrap(net(), alone).state_dict())
+    assert "gossip_wrapped" not in gossip.wrap(plain, gossip.AllReduce(), ONE, transport=alone).param_groups[0]
+
+
 def test_wrapping_a_frozen_model_says_to_freeze_it_afterwards(alone):
     with pytest.raises(ValueError, match="are frozen. Call wrap while they are trainable"):
         wrap(net().requires_grad_(False), alone)
@@ -153,14 +159,11 @@ def train_with_zero(rank, size, store):
 
     def train(algorithm, group=None, averaged=None, **options):
         model = nn.Linear(1, 1)
-        forward = nn.parallel.DistributedDataParallel(model) if averaged == "by DDP" else model
         zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, process_group=group, lr=0.2, **options)
         optimizer = gossip.wrap(zero, algorithm, graphs.ring(size), transport=transport)
-        if averaged == "by later DDP":
-            forward = nn.parallel.DistributedDataParallel(model)
         for _ in range(40):
             optimizer.zero_grad()
-            (forward(torch.tensor([[-1.0], [1.0]]))[:, 0] - torch.tensor([0, 20.0 * rank])).square().mean().backward()
+            (model(torch.tensor([[-1.0], [1.0]]))[:, 0] - torch.tensor([0, 20.0 * rank])).square().mean().backward()
             if averaged == "by hand":
                 for p in model.parameters():
                     dist.all_reduce(p.grad.div_(size))
@@ -171,7 +174,7 @@ def train_with_zero(rank, size, store):
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer lets one rank update"):
             train(algorithm)
     ends = [train(gossip.AllReduce()), train(gossip.PowerSGD()), train(gossip.DPSGD(), own_group)]
-    ends += [train(gossip.DPSGD(), averaged=way) for way in ("by DDP", "by later DDP", "by hand")]
+    ends.append(train(gossip.DPSGD(), averaged="by hand"))
     ends.append(train(gossip.AllReduce(), parameters_as_bucket_view=True))
     gossip.disconnect()
     return ends
@@ -180,7 +183,7 @@ def train_with_zero(rank, size, store):
 @pytest.mark.integration
 def test_zero_across_workers_is_refused_unless_they_step_along_one_gradient(tmp_path):
     for ends in values(launch(train_with_zero, 2, tmp_path)):
-        assert ends == [pytest.approx([5, 5], abs=1e-3)] * 7
+        assert ends == [pytest.approx([5, 5], abs=1e-3)] * 5
 
 
 def average_at_rank_0(rank, size, store, algorithm, others):

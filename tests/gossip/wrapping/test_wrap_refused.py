@@ -188,15 +188,26 @@ def test_a_model_may_be_loaded_between_wrap_and_the_first_step(alone, algorithm)
     torch.testing.assert_close(*ends)
 
 
-def test_untrained_parameters_are_tracked_and_warn_if_changed_on_resume(alone, tmp_path, caplog):
+def test_untrained_parameters_are_tracked_and_refused_if_changed_on_resume(alone, tmp_path):
+    path = tmp_path / "run.pt"
     for seed in range(2):
         model = net()
         nn.init.constant_(model[0].requires_grad_(False).weight, seed)
         optimizer = gossip.wrap(SGD(model[1].parameters()), gossip.DPSGD(), ONE, transport=alone, model=model)
-        if seed:
-            gossip.load(tmp_path / "run.pt", optimizer)
-        gossip.save(tmp_path / "run.pt", optimizer)
-        assert ("The frozen 0.weight had other values" in caplog.text) == bool(seed)
+        if not seed:
+            trained(model, optimizer)
+            gossip.save(path, optimizer)
+            state = optimizer.state_dict()
+    loads = [lambda: gossip.load(path, optimizer), lambda: optimizer.load_state_dict(state)]
+    loads.append(lambda: list(optimizer.epochs(range(2), 1, checkpoint=path)))
+    for load in loads:
+        with pytest.raises(gossip.CheckpointError, match="the frozen 0.weight had other values.*strict=False"):
+            load()
+    assert optimizer.steps == 0
+    gossip.load(path, optimizer, strict=False)
+    for load in loads:
+        load()
+    assert optimizer.steps == 2
     model[0].requires_grad_(True)  # trainable, but not in the optimizer
     optimizer = gossip.wrap(SGD(model[1].parameters()), gossip.DPSGD(), ONE, transport=alone, model=model)
     assert [r.shape for r in tensors_outside_row(optimizer.row)] == [p.shape for p in model[0].parameters()]
@@ -225,9 +236,8 @@ def test_a_scheduler_that_adds_momentum_is_refused_where_the_algorithm_adds_it(a
         trained(model, optimizer)
 
 
-def test_history_dependent_algorithms_reject_another_workers_state(alone):
-    """With rank 0's state dict at every rank, exact diffusion ended beside the optimum for ever."""
-    for algorithm, accepted in ((gossip.DPSGD(), True), (gossip.AllReduce(), True), (gossip.ExactDiffusion(), False)):
+def test_another_workers_state_is_refused_unless_all_have_the_same(alone):
+    for algorithm, accepted in zip([gossip.AllReduce(), gossip.DPSGD(), gossip.ADPSGD(), gossip.Choco()], [1, 0, 0, 0]):
         optimizer = gossip.wrap(SGD(net().parameters()), algorithm, ONE, transport=alone)
         other = optimizer.state_dict() | {"worker": 1}
         if accepted:

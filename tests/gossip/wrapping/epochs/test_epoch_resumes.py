@@ -83,11 +83,44 @@ def test_resume_names_the_file_the_epoch_and_the_replaced_values(path, caplog):
         run(wrap(gossip.AllReduce()), 3, path)
 
 
-@pytest.mark.parametrize("kind", [lr_scheduler.LinearLR, lr_scheduler.ReduceLROnPlateau])
-def test_scheduler_that_would_not_resume_gets_a_warning(path, caplog, kind):
-    scheduler = kind(wrap())
-    run(scheduler.optimizer, 1, path)
-    assert "scheduler that is not in the checkpoint" in caplog.text
+PLAIN_SCHEDULERS = {
+    "milestones": lambda o: [lr_scheduler.MultiStepLR(o, [3, 5])],
+    "inner optimizer": lambda o: [lr_scheduler.CosineAnnealingLR(o.inner, 7)],
+    "plateau": lambda o: [lr_scheduler.ReduceLROnPlateau(o, patience=2)],
+    "two of a class": lambda o: [lr_scheduler.StepLR(o, 3), lr_scheduler.StepLR(o, 4, 0.5)],
+    "nested": lambda o: [lr_scheduler.SequentialLR(o, [lr_scheduler.LinearLR(o), lr_scheduler.StepLR(o, 2)], [3])],
+    "beside a followed one": lambda o: [o.follow(lr_scheduler.StepLR(o, 5)), lr_scheduler.StepLR(o, 3, 0.5)],
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*optimizer.step")
+@pytest.mark.parametrize("loads_first", [False, True])
+@pytest.mark.parametrize("name", PLAIN_SCHEDULERS)
+def test_plain_schedulers_resume(path, caplog, name, loads_first):
+    def train(count, path):
+        optimizer, rates = wrap(), []
+        schedulers = PLAIN_SCHEDULERS[name](optimizer)
+        if loads_first and path:
+            gossip.load(path, optimizer, optional=True)
+        for epoch in optimizer.epochs(range(2), count, checkpoint=path):
+            rates += [step(optimizer) for _ in epoch]
+            for scheduler in schedulers:
+                scheduler.step(*[1.0] * (name == "plateau"))
+        return rates
+
+    assert train(2, path) + train(7, path) == pytest.approx(train(7, None))
+    assert len(caplog.messages) == 1
+    assert caplog.messages[0].endswith("at step 4.")
+
+
+def test_resume_names_a_plain_scheduler_that_it_replaces_or_lacks(path, caplog):
+    run(wrap(), 1, path)
+    for count in (2, 3):
+        scheduler = lr_scheduler.CosineAnnealingLR(wrap(), count)
+        gossip.load(path, scheduler.optimizer)
+        run(scheduler.optimizer, count, path)
+    assert "lacks the state of CosineAnnealingLR" in caplog.messages[0]
+    assert caplog.messages[1].endswith("CosineAnnealingLR.T_max=2 instead of 3.")
 
 
 def test_epoch_works_as_its_number(path):

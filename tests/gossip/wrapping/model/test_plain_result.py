@@ -1,8 +1,6 @@
 """What the differential test cannot reach: closures, projections, and mistakes across ranks."""
 
-import logging
 from dataclasses import dataclass
-from logging.handlers import BufferingHandler
 
 import pytest
 import torch
@@ -114,21 +112,26 @@ def _mistakes(rank, size, store):
     transport, graph = gossip.connect(rank, size, store), graphs.complete(2)
     with pytest.raises(ValueError, match="lr of parameter group 0"):
         gossip.wrap(SGD(net().parameters(), lr=0.1 * (rank + 1)), gossip.AllReduce(), graph, transport=transport)
-    logging.getLogger("gossip").addHandler(heard := BufferingHandler(100))
     own_node = [torch.distributed.new_group([r]) for r in range(size)][rank]
-    counts = []
-    for group, late in ((own_node, False), (None, False), (None, True)):
+
+    def train(group=None, is_late=False, given=None, uses_ddp=True):
+        """Return the call that refuses."""
         model = net(torch.bfloat16)
-        parallel = None if late else nn.parallel.DistributedDataParallel(model, process_group=group)
-        optimizer = gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), graph, transport=transport)
-        counts.append(len(heard.buffer))
-        trained(parallel or nn.parallel.DistributedDataParallel(model), optimizer, 3)
-        counts.append(len(heard.buffer))
-    return counts, heard.buffer[0].getMessage()
+        parallel = None if is_late else nn.parallel.DistributedDataParallel(model, process_group=group)
+        call = "wrap"
+        try:
+            whole = {"plain": model, "ddp": parallel, None: None}[given]
+            optimizer = gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), graph, model=whole, transport=transport)
+            call = "step"
+            trained((parallel or nn.parallel.DistributedDataParallel(model)) if uses_ddp else model, optimizer, 3)
+        except ValueError as error:
+            return call if "DDP" in str(error) and not (call == "step" and optimizer.steps) else str(error)
+        return None
+
+    refused = [train(), train(given="ddp"), train(given="plain"), train(is_late=True)]
+    return refused, [train(own_node), train(given="plain", uses_ddp=False)]
 
 
 @pytest.mark.integration
-def test_mismatched_learning_rates_and_ddp_across_workers_warn_immediately(tmp_path):
-    for counts, warning in values(launch(_mistakes, 2, tmp_path)):
-        assert counts == [0, 0, 1, 1, 1, 2]
-        assert "gossip.integrations.lightning.GossipStrategy" in warning
+def test_mismatched_learning_rates_and_ddp_across_workers_are_refused(tmp_path):
+    assert values(launch(_mistakes, 2, tmp_path)) == [(["wrap", "wrap", "step", "step"], [None, None])] * 2

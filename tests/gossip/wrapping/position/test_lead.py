@@ -38,7 +38,7 @@ def _train_with_straggler(rank, size, store, taken):
     for counts, options in zip(taken, [{}, {"max_lead": 1}, {"local_steps": 9}, {"algorithm": gossip.Choco()}]):
         optimizer, x, step = start(transport, **options)
         scheduler = optimizer.follow(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 100))
-        for _ in range(3 * rank):  # calls that only one rank counts
+        for _ in range(0 if rank else 3):  # calls that only one rank counts
             count_call()
         leads = []
         for index in range(optimizer.mean_steps, 100):
