@@ -4,10 +4,11 @@ Only the standard library is imported here: `experiments` loads this file withou
 """
 
 import inspect
+import operator
 import typing
 from annotationlib import Format, ForwardRef, get_annotations
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -76,7 +77,7 @@ def _expand_aliases(hint: Any) -> Any:
         except Exception:
             return ForwardRef(hint.__name__)
     if typing.get_origin(hint) is typing.Union:
-        return typing.Union[*map(_expand_aliases, typing.get_args(hint))]
+        return reduce(operator.or_, map(_expand_aliases, typing.get_args(hint)))
     return hint
 
 

@@ -1,5 +1,6 @@
-"""Stores the `Namespace`, `Path` and `torch.device` objects among a user's extras as plain values, so loading runs no code."""
+"""Stores a `Namespace`, `Path`, `torch.device` or `frozendict` among the extras as plain values, which load without code."""
 
+import builtins
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path, PurePath
@@ -9,6 +10,7 @@ from typing import Any
 import torch
 
 from gossip.checkpoint.lazy import map_tensors
+from gossip.utils.new_types import FrozenDict
 
 _MARK = "gossip: object"
 _BUILDERS: dict[str, Callable[[Any], Any]] = {
@@ -16,11 +18,12 @@ _BUILDERS: dict[str, Callable[[Any], Any]] = {
     "SimpleNamespace": lambda fields: SimpleNamespace(**fields),
     "Path": Path,
     "device": torch.device,
+    "frozendict": getattr(builtins, "frozendict", dict),
 }
 
 
 def encode_objects(value: Any) -> Any:
-    """Replace each `Namespace`, `Path` and `torch.device` in a nested value by a tuple (marker, type name, content).
+    """Replace each such object in a nested value by a tuple (marker, type name, content).
 
     >>> encode_objects({"out": Path("runs")})
     {'out': ('gossip: object', 'Path', 'runs')}
@@ -33,10 +36,12 @@ def encode_objects(value: Any) -> Any:
             return _MARK, "Path", str(item)
         if isinstance(item, torch.device):
             return _MARK, "device", str(item)
+        if isinstance(item, FrozenDict):
+            return _MARK, "frozendict", encode_objects(dict(item))
         kind = "Namespace" if isinstance(item, Namespace) else "SimpleNamespace"
         return _MARK, kind, encode_objects(vars(item))
 
-    kinds = (Namespace, SimpleNamespace, PurePath, torch.device)
+    kinds = (Namespace, SimpleNamespace, PurePath, torch.device, FrozenDict)
     return map_tensors(encode, value, where=lambda item: isinstance(item, kinds))
 
 
@@ -65,7 +70,7 @@ def list_items(name: str, value: Any) -> list[tuple[str, Any]]:
     """
     if isinstance(value, Namespace | SimpleNamespace):
         return [(f"{name}.{key}", item) for key, item in vars(value).items()]
-    if isinstance(value, dict):
+    if isinstance(value, dict | FrozenDict):
         return [(f"{name}[{key!r}]", item) for key, item in value.items()]
     if isinstance(value, list | tuple):
         return [(f"{name}[{i}]", item) for i, item in enumerate(value)]

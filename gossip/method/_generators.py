@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from gossip import rng
+from gossip.utils.new_types import resolve_imports_of
 
 WATCHED_ROUNDS = 100
 ADVICE = (
@@ -26,7 +27,9 @@ def find_generators(method: object) -> list[Any]:
 def _list_scopes(method: Any) -> Iterator[Any]:
     yield vars(method)
     yield from map(vars, type(method).__mro__)
-    formulas = (inspect.unwrap(getattr(type(method), name)) for name in ("start", "local_step", "round"))
+    formulas = [inspect.unwrap(getattr(type(method), name)) for name in ("start", "local_step", "round")]
+    for formula in filter(inspect.isfunction, formulas):
+        resolve_imports_of(formula)
     yield from {id(each): each for each in (getattr(f, "__globals__", {}) for f in formulas)}.values()
 
 

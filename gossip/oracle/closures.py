@@ -10,6 +10,8 @@ from typing import Any
 
 from torch import nn
 
+from gossip.utils.new_types import FrozenDict
+
 Visited = dict[int, tuple[Any, Any]]  # id → an object, held so that its id stays unique, and its counterpart
 
 
@@ -44,7 +46,7 @@ def _redirect(value: Any, memo: dict[int, Any], visited: Visited) -> Any:
     """Return a counterpart of `value` that refers to the copies in `memo`, or `value` itself if it needs none."""
     if id(value) in memo:
         return memo[id(value)]
-    if type(value) not in (FunctionType, CellType, MethodType, partial, tuple, list, dict):
+    if type(value) not in (FunctionType, CellType, MethodType, partial, tuple, list, dict, FrozenDict):
         return value
     if id(value) not in visited:
         visited[id(value)] = value, value  # ends a cycle
@@ -67,7 +69,7 @@ def _take_apart(value: Any) -> list[Any]:
         return [value.__func__, value.__self__]
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
-    return list(value.values() if isinstance(value, dict) else value)
+    return list(value.values() if isinstance(value, dict | FrozenDict) else value)
 
 
 def _rebuild(value: Any, parts: list[Any]) -> Any:
@@ -86,4 +88,4 @@ def _rebuild(value: Any, parts: list[Any]) -> Any:
         rebuilt = partial(function, *args, **keywords)
         vars(rebuilt).update(vars(value))
         return rebuilt
-    return dict(zip(value, parts)) if isinstance(value, dict) else type(value)(parts)
+    return type(value)(zip(value, parts) if isinstance(value, dict | FrozenDict) else parts)

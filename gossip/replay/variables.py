@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from gossip.replay.limits import Declined, format_line, is_library, is_ours
+from gossip.utils.new_types import FrozenDict, resolve_imports, resolve_imports_of
 
 MAX_OBJECTS = 100_000  # the search takes the nearest ones first
 MAX_COPIED_BYTES = 1 << 28
@@ -104,6 +105,8 @@ class Variables:
             return self._visit_function(x), 0
         if kind is types.FunctionType:  # a decorator leads to the user's function
             return [(name, _read_cell(cell)) for cell in x.__closure__ or ()], depth + 1
+        if issubclass(kind, types.ModuleType) and self._is_users(x):
+            resolve_imports(vars(x), vars(x))
         if issubclass(kind, type | types.ModuleType):
             owners = filter(self._is_users, getattr(x, "__mro__", ()) if issubclass(kind, type) else [x])
             return [pair for owner in owners for pair in self._visit_attributes(repr(owner.__name__), owner)], 0
@@ -126,6 +129,7 @@ class Variables:
         return (found, depth) if found else ([(name, value) for value in attributes.values()], depth + 1)
 
     def _visit_function(self, function: Any) -> Found:
+        resolve_imports_of(function)
         code = function.__code__
         lines: dict[str, str] = {}
         found: dict[str, Any] = dict(
@@ -262,7 +266,7 @@ def _is_stream(x: Any) -> bool:
 def _list_items(x: Any) -> Iterable[Any]:
     """Return the objects in a container or a wrapper."""
     kind = type(x)
-    if issubclass(kind, dict):
+    if issubclass(kind, dict | FrozenDict):
         return x.values()
     if issubclass(kind, list | tuple | set | deque):
         return x

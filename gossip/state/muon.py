@@ -15,13 +15,13 @@ from graphs.numbers import WHOLE
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 PRECISIONS = ("auto", "full", "bf16")
-ADJUSTMENTS = (None, "original", "match_rms_adamw")
+ADJUSTMENTS = (None, "original", "match_rms_adamw", "spectral_unclamped")
 # Each iteration on a Gram matrix multiplies its rounding errors by up to 12, so it is recomputed after this many iterations.
 _GRAM_STEPS = 5
 
 
 class BatchedMuon(torch.optim.Optimizer):
-    """`torch.optim.Muon`, with its options and defaults in torch 2.13, for matrices (r, c) and for stacks of them (m, r, c).
+    """`torch.optim.Muon`, with its options and defaults in torch 2.16, for matrices (r, c) and for stacks of them (m, r, c).
 
     .. math:: B ← μ B + (1 − μ) G, \\quad X ← (1 − η λ) X − η \\sqrt{\\max(1, r / c)} \\, \\mathrm{NS}(μ B + (1 − μ) G)
 
@@ -43,7 +43,7 @@ class BatchedMuon(torch.optim.Optimizer):
         ns_coefficients: (a, b, c) of the iteration U ← a U + b (U Uᵀ) U + c (U Uᵀ)² U.
         eps: the least norm by which a matrix is divided before the iteration.
         ns_steps: the number of iterations.
-        adjust_lr_fn: with "match_rms_adamw", the factor of η is 0.2 √max(r, c). "spectral_unclamped" is not supported.
+        adjust_lr_fn: with "match_rms_adamw", the factor of η is 0.2 √max(r, c), and with "spectral_unclamped" √(r / c).
         precision: the precision of the iteration. "bf16" is bfloat16, and "full" is the parameters' dtype, but at least float32.
             "auto" is "bf16" on CUDA devices that support it, unless the parameters are float64, and "full" elsewhere.
 
@@ -120,6 +120,8 @@ class BatchedMuon(torch.optim.Optimizer):
         update = orthogonalize(stack, group["ns_coefficients"], group["ns_steps"], group["eps"])
         if group["adjust_lr_fn"] == "match_rms_adamw":
             factor = 0.2 * math.sqrt(max(rows, columns))
+        elif group["adjust_lr_fn"] == "spectral_unclamped":
+            factor = math.sqrt(rows / columns)
         else:
             factor = math.sqrt(max(1, rows / columns))
         if group["weight_decay"]:

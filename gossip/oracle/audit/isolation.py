@@ -6,8 +6,9 @@ These copies are the audit's reference, so they share no code with the simulator
 import contextlib
 import copy
 import logging
+import operator
 import random
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -15,6 +16,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+
+from gossip.utils.new_types import FrozenDict, resolve_imports_of
 
 TENSOR_HOOKS = {"_backward_hooks": "register_hook", "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook"}
 _ATOMS = {bool, int, float, str, bytes, type(None)}
@@ -44,9 +47,9 @@ def _is_shared(item: Any) -> bool:
 
 
 def _list_children(item: Any) -> Iterable[Any]:
-    if isinstance(item, dict):
+    if isinstance(item, dict | FrozenDict):
         return item.values()
-    if isinstance(item, list | tuple | set):
+    if isinstance(item, list | tuple | set | frozenset):
         return item
     if isinstance(item, FunctionType):
         return *(item.__closure__ or ()), item.__defaults__, item.__kwdefaults__
@@ -75,8 +78,11 @@ def clone(root: Any, reachable: list[Any]) -> Any:
     for tensor in sorted(tensors, key=lambda tensor: not tensor.is_leaf):
         memo[id(tensor)] = _clone_tensor(tensor, memo)
 
+    # `deepcopy` keeps a function even if its memo has a copy.
+    redirect = partial(_redirect, {id(function): memo[id(function)] for function in functions})
+
     def deepcopy(item: Any) -> Any:
-        return memo[id(item)] if id(item) in memo else copy.deepcopy(item, memo)
+        return redirect(copy.deepcopy(item, memo))
 
     result = deepcopy(root)
     for cell in cells:
@@ -84,7 +90,7 @@ def clone(root: Any, reachable: list[Any]) -> Any:
             memo[id(cell)].cell_contents = deepcopy(contents)
     for function in functions:
         for name in ("__defaults__", "__kwdefaults__", "__dict__"):
-            setattr(memo[id(function)], name, copy.deepcopy(getattr(function, name), memo))
+            setattr(memo[id(function)], name, deepcopy(getattr(function, name)))
     for tensor in tensors:
         new = memo[id(tensor)]
         vars(new).update(copy.deepcopy(vars(tensor), memo))
@@ -92,19 +98,38 @@ def clone(root: Any, reachable: list[Any]) -> Any:
             for hook in (getattr(tensor, table) or {}).values():
                 if new.requires_grad:
                     getattr(new, register)(deepcopy(hook))
-    copies = {id(function): memo[id(function)] for function in functions}
     for item in reachable:
         if (new := memo.get(id(item), item)) is not item:
-            _replace_functions(new, copies)
+            _redirect_contents(new, redirect)
     return result
 
 
-def _replace_functions(item: Any, copies: dict[int, Any]) -> None:
-    """Put the copies of functions into a container or an object. `deepcopy` keeps a function even if its memo has it."""
-    table = item if isinstance(item, dict | list) else getattr(item, "__dict__", {})
-    for key, value in list(enumerate(table) if isinstance(table, list) else table.items()):
-        if id(value) in copies:
-            table[key] = copies[id(value)]
+def _redirect(copies: dict[int, Any], item: Any) -> Any:
+    """Return the copy of a function, or an immutable object that holds such copies. Any other object is returned as it is."""
+    if isinstance(item, MethodType):
+        return MethodType(_redirect(copies, item.__func__), item.__self__)
+    if isinstance(item, tuple | frozenset | FrozenDict):
+        old = list(_list_children(item))
+        new = [_redirect(copies, each) for each in old]
+        if any(map(operator.is_not, old, new)):
+            return getattr(item, "_make", type(item))(zip(item, new) if isinstance(item, FrozenDict) else new)
+    return copies.get(id(item), item)
+
+
+def _redirect_contents(item: Any, redirect: Callable[[Any], Any]) -> None:
+    """Put the copies of functions into a mutable container or an object."""
+    if isinstance(item, partial):
+        keywords = {name: redirect(each) for name, each in item.keywords.items()}
+        item.__setstate__((redirect(item.func), redirect(item.args), keywords, vars(item)))  # type: ignore[attr-defined]
+    elif isinstance(item, set):
+        members = list(map(redirect, item))
+        item.clear()
+        item.update(members)
+    else:
+        table = item if isinstance(item, dict | list) else getattr(item, "__dict__", {})
+        for key, value in list(enumerate(table) if isinstance(table, list) else table.items()):
+            if (new := redirect(value)) is not value:
+                table[key] = new
 
 
 def _clone_tensor(tensor: Tensor, memo: dict[int, Any]) -> Tensor:
@@ -131,6 +156,7 @@ def restoring_globals(reachable: list[Any]) -> Generator[None]:
             if not name.startswith("__"):
                 _restore_later(stack, partial(setattr, cls, name), value)
         for function in functions:  # the list grows by their helpers, whose variables must stay consistent with theirs
+            resolve_imports_of(function)
             variables = function.__globals__
             for name in variables.keys() & function.__code__.co_names:
                 value = variables[name]
