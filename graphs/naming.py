@@ -45,7 +45,8 @@ def named[**P, G](build: Callable[P, G]) -> Callable[P, G]:
             if key in ("topology", "schedule"):
                 name += f"({name_graph(value)})"
             elif key == "sides":
-                words.append("×".join(map(_format_argument, value)))
+                if len(value) > 1:  # a single number is n
+                    words.append("×".join(map(_format_argument, value)))
             elif key == "name":  # of a real network
                 name = value
             elif key not in _UNNAMED and not is_unset:

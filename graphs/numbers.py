@@ -58,10 +58,7 @@ def worker_count(n: Any) -> int:
     """Return the number of workers `n` as an int. Raise `ValueError` unless it is an integer from 1 to 2²⁶."""
     n = whole("n", n, 1)
     if n > MOST_WORKERS:
-        raise ValueError(
-            f"n={n} is beyond the limit of {MOST_WORKERS:,} workers. Node labels other than 0 … n−1 must be renumbered, for "
-            "example with graphs.from_networkx."
-        )
+        raise ValueError(f"n={n} is beyond the limit of {MOST_WORKERS:,} workers. Use fewer workers.")
     return n
 
 

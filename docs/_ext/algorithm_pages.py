@@ -127,7 +127,7 @@ def _table(head: str, rows: dict) -> str:
 
 def _list_recipe(recipe: str) -> str:
     """The option that selects a recipe, with a caution if its name is that of another class."""
-    namesake = {"fedavg": "FedAvg", "gasloc": "GASLoC"}.get(recipe)
+    namesake = {"gasloc": "GASLoC"}.get(recipe)
     if namesake is None:
         return f"``recipe={recipe}``"
     return f"``recipe={recipe}`` (which is not the class ``{namesake}``)"

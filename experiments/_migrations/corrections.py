@@ -33,13 +33,19 @@ from experiments.data.traits import (
     _OWN_LOSS,
     _SUMMED_LOSS,
     CACHED_GRAPH,
+    CHANNELS_LAST,
     CHAT_TEMPLATE,
     CUSTOM_LAYERS,
     KNOWN_OPTIMUM,
     MISSING_TARGETS,
     MIXED_LABELS,
     NO_HEADER,
+    OF_INPUTS,
+    OTHER_CLASSES,
+    PROBABILITIES,
     REORDERED_BATCHES,
+    TEST_COLUMNS,
+    TEST_FILES,
 )
 from experiments.record.provenance.data_traits import Traits
 from experiments.record.provenance.effective import class_of, is_paced_in_lockstep, uses_graph
@@ -100,7 +106,7 @@ class Correction(NamedTuple):
         """Return whether data with these traits, or an optimizer with this revision, are known to be unaffected."""
         if self.of_optimizer:
             return optimizer_revision is not None and optimizer_revision < self.revision
-        if self.trait in (*_OF_MODELS, *_OF_TARGETS, MISSING_TARGETS) and traits is None:
+        if self.trait in (*_OF_MODELS, *_OF_TARGETS, *OF_INPUTS, MISSING_TARGETS) and traits is None:
             return True  # rare, and no config rules them out
         return self.trait is not None and traits is not None and self.trait not in traits
 
@@ -338,6 +344,11 @@ def _weighs_workers_of_node_task(config: Config) -> bool:
     return has_nodes and (_is_fedavg(config) or "samples" in algorithm) and not are_equal
 
 
+def _reads_graphml(config: Config) -> bool:
+    parts = (part for key in ("topology", "cost") for part in _list_parts(config.get(key)))
+    return any(".graphml" in str(part.get("path")).lower() for part in parts)
+
+
 def _may_flip_labels(config: Config) -> bool:
     return any(class_of(part) == "LabelFlip" or not _is_built_in(part) for part in _list_parts(config.get("attack")))
 
@@ -483,6 +494,12 @@ CORRECTIONS = (
         _may_have_measured_other_optimum,
         trait=KNOWN_OPTIMUM,
     ),
+    Correction(16, "the default loss of a model that ends in a softmax", lambda c: True, trait=PROBABILITIES),
+    Correction(16, "images whose channels come last", lambda c: True, trait=CHANNELS_LAST),
+    Correction(16, "test columns in another order", lambda c: True, trait=TEST_COLUMNS),
+    Correction(16, "training on files named val or test", lambda c: True, trait=TEST_FILES),
+    Correction(16, "flipped labels that do not count from 0", _may_flip_labels, trait=OTHER_CLASSES),
+    Correction(16, "defaults in GraphML files", _reads_graphml),
 )
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, cast
 from omegaconf import DictConfig, flag_override
 
 from experiments._migrations.changed_defaults import CHANGED_DEFAULTS, ChangedDefault
+from experiments._migrations.names import RENAMED_FEDAVG
 from experiments._migrations.upgrade import (
     FORMER_EAGER_BYTES,
     FORMER_HF_OPTIONS,
@@ -100,6 +101,10 @@ def _ignore_statistics(config: RunConfig) -> RunConfig:
     return {**config, "task": task | {"standardise": bool(task["standardise"])}}
 
 
+def _names_recipe_fedavg(stored: StoredConfig) -> bool:
+    return stored.get("recipe") == "fedavg"
+
+
 def _make_hf_default(key: str) -> FormerDefault:
     """Return the former default of an option of task=hf."""
     former = FORMER_HF_OPTIONS[key]
@@ -171,6 +176,12 @@ FORMER_DEFAULTS = {
         predates=lambda stored: is_simulated_live(stored) and "eager_bytes" not in stored["clock"],
         shown_by=_had_early_handshake,
         restore=_restore_early_handshake,
+    ),
+    "recipe_named_fedavg": FormerDefault(  # before 0.21.0
+        options=(),
+        predates=_names_recipe_fedavg,
+        shown_by=_names_recipe_fedavg,
+        restore=lambda config: {**config, "recipe": "fedavg"} if config.get("recipe") == RENAMED_FEDAVG else config,
     ),
     "statistics_mean_true": FormerDefault(  # before 0.10.0
         options=(),

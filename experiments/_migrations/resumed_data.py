@@ -1,4 +1,4 @@
-"""Notices other data in a resumed run whose task was built in Python, so that its config names only the task's class."""
+"""Notices other data in a resumed run: another partition, or other samples of a task that was built in Python."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -13,6 +13,7 @@ from experiments.record.provenance.identity import read_origin
 from experiments.record.provenance.python_objects import hash_tensors
 from experiments.run_config import RunConfig
 
+PARTITION_DIGEST = "partition_digest"  # a header field
 # trait → the revision since which such data are read as they are now, and what has changed
 _CHANGES = {
     traits.SPREAD_TEST_ROWS: (
@@ -52,10 +53,31 @@ def digest_data(config: RunConfig, task: object) -> dict[str, str] | None:
     if not _is_opaque(config) or not isinstance(task, Supervised):
         return None
     digests = {"training set": fingerprint(task.train), "test set": fingerprint(task.test)}
-    parts = getattr(getattr(task, "partition", None), "parts", None)
-    if isinstance(parts, tuple) and all(isinstance(part, Tensor) for part in parts):  # others are too large to list
-        digests[f"partition among {task.n} workers"] = hash_tensors(task.partition.sizes, *parts)
+    if (digest := digest_partition(task)) is not None:
+        digests[f"partition among {task.n} workers"] = digest
     return digests
+
+
+def digest_partition(task: object) -> str | None:
+    """Return a hash of each worker's samples, or None if the task does not list them."""
+    partition: Any = getattr(task, "partition", None)
+    parts = getattr(partition, "parts", None)
+    is_listed = isinstance(parts, tuple) and all(isinstance(part, Tensor) for part in parts)  # others are too large
+    return hash_tensors(partition.sizes, *partition.parts) if is_listed and hasattr(partition, "sizes") else None
+
+
+def has_other_partition(header: Mapping[str, Any], task: Any) -> bool:
+    """Return whether the workers have other samples than in the record with this header.
+
+    Before format 20, only a task object had a hash of them. Otherwise the counts of the labels tell.
+    """
+    if (digest := digest_partition(task)) is None:
+        return False
+    stored = header.get(PARTITION_DIGEST) or (header.get("data_digest") or {}).get(f"partition among {task.n} workers")
+    if stored:
+        return stored != digest
+    counts = (header.get("split") or {}).get("counts")
+    return counts is not None and counts != task.partition.counts.tolist()
 
 
 def describe_lost_row(header: Mapping[str, Any], task: object) -> str:
@@ -73,7 +95,8 @@ def describe_changes(header: Mapping[str, Any], config: RunConfig, task: object)
             yield advice
         return
     if isinstance(stored := header.get("data_digest"), Mapping):
-        if changed := [name for name, digest in digests.items() if stored.get(name, digest) != digest]:
+        changed = [name for name, digest in digests.items() if stored.get(name, digest) != digest]
+        if any(name.endswith(" set") for name in changed):  # another partition alone is refused
             yield f"the run is resumed with another {' and another '.join(changed)}. Build the task with its former arguments"
         return
     for trait, (revision, warning) in _CHANGES.items():

@@ -9,13 +9,13 @@ import torch
 
 from experiments._overrides import strip_plus
 from experiments._words import ALIASES
+from experiments.config.limits import MOST_RUNS
 from experiments.config.validation.schema import KEYS
 from experiments.record.provenance.stated import COMPONENTS, is_taken
 from experiments.record.provenance.sweep_point import SweepPoint
 
 Axis = str | tuple[str, ...]
 Grid = Mapping[Any, Any]  # an axis → its values
-MOST_RUNS = 100_000
 
 
 class Point(NamedTuple):

@@ -1,7 +1,6 @@
 """Writes the files of task=tokens from text or from a data set of Hugging Face, which are read as a stream."""
 
 import csv
-import glob
 import itertools
 import json
 import os
@@ -18,13 +17,21 @@ from typing import Any, NamedTuple
 import numpy as np
 from tqdm import tqdm
 
-from experiments.data.files.text_files import FORMATS, find_format, list_names, read_head, read_pieces, sort_into_splits
+from experiments.data.files.text_files import (
+    FORMATS,
+    find_format,
+    hold_out_matches,
+    list_names,
+    read_head,
+    read_pieces,
+    sort_into_splits,
+)
 from experiments.data.files.token_files import DTYPES, MANIFEST, VERSION, list_files
 from experiments.data.models import libraries
-from experiments.data.tabular.hf_splits import EXTRA, load_splits
+from experiments.data.tabular.hf_splits import EXTRA, choose_codec, find_files, load_splits
 from experiments.data.tasks.text import text_files
 from experiments.data.text.separators import find_separators
-from gossip.utils.caveat import Caveat
+from graphs.delimited.decoding import undecodable
 
 PIECE = 1 << 16  # characters of a text file that are read at a time
 BATCH = 1 << 19  # characters that are tokenised together
@@ -47,7 +54,7 @@ class Documents(NamedTuple):
     note: str = ""
 
 
-def read_text(path: str) -> Documents:
+def read_text(path: str, encoding: str | None = None) -> Documents:
     """Stream a text file or a folder of them, one document per file. Files named val or test are held out.
 
     See `sort_into_splits` for the rules on names.
@@ -69,42 +76,37 @@ def read_text(path: str) -> Documents:
     note = f"held out: {list_names(held_out)}" if held_out else ""
     if splits["val"] and splits["test"]:
         note += f"; not used: {list_names(splits['test'])}"
-    train = itertools.chain.from_iterable(map(_read_document, splits["train"]))
-    val = itertools.chain.from_iterable(map(_read_document, held_out))
+    train = (piece for file in splits["train"] for piece in _read_document(file, encoding))
+    val = (piece for file in held_out for piece in _read_document(file, encoding))
     return Documents(train, val if held_out else None, note)
 
 
-def _read_document(path: Path) -> Iterator[Piece]:
+def _read_document(path: Path, encoding: str | None) -> Iterator[Piece]:
     """Yield the text of a file in chunks, cut between words where possible so that chunking does not change the tokens."""
-    pieces = read_pieces(path, PIECE)
+    pieces = read_pieces(path, PIECE, encoding)
     text = next(pieces, "")
     for more in pieces:
         gap = _LAST_GAP.match(text)
         cut = gap.end() if gap else len(text)
-        yield Piece(_check_no_nul(text[:cut], path), ends=False)
+        yield Piece(text[:cut], ends=False)
         text = text[cut:] + more
-    yield Piece(_check_no_nul(text, path))
+    yield Piece(text)
 
 
-def _check_no_nul(text: str, path: Path) -> str:
-    if "\0" in text:
-        raise ValueError(f"{path} is not UTF-8 text (it has the byte 0). Convert or remove it.")
-    return text
-
-
-def read_dataset(path: str, name: str | None = None, data_files: str | None = None, column: str = "text") -> Documents:
+def read_dataset(
+    path: str, name: str | None = None, data_files: str | None = None, column: str = "text", encoding: str | None = None
+) -> Documents:
     """Stream a text column of a data set on the Hub, in a folder or in a file, one document per row."""
     if (file := Path(path).expanduser()).is_file():
         if (kind := find_format(file)) is None:
             raise ValueError(f"dataset={path} has no known format. Its name must end in one of {', '.join(FORMATS)}.")
         path = kind
         data_files = str(file)
-    elif data_files is not None and path in FORMATS.values() and not Path(data_files).is_file():
-        _warn_of_test_files(data_files)
-    options = {}
+    files = (data_files and path in FORMATS.values() and hold_out_matches(data_files)) or data_files
+    options = choose_codec(find_files(path, name, files), encoding)
     if path == "csv" and data_files and Path(data_files).is_file():
-        options = _csv_options(Path(data_files), column)
-    splits = load_splits(path, name, data_files, option="dataset", streaming=True, **options)
+        options |= _csv_options(Path(data_files), column, encoding)
+    splits = load_splits(path, name, files, option="dataset", streaming=True, **options)
     if "train" not in splits:
         raise ValueError(
             f"dataset={path} has no train split, only {', '.join(splits)}. Select the training files with data_files=…."
@@ -115,24 +117,9 @@ def read_dataset(path: str, name: str | None = None, data_files: str | None = No
     return Documents(train, val)
 
 
-def _warn_of_test_files(pattern: str) -> None:
-    files = [Path(name).absolute() for name in sorted(glob.glob(pattern, recursive=True))]
-    if len(files) > 1:
-        splits = sort_into_splits(files, Path(os.path.commonpath(files)))
-        if held := splits["val"] + splits["test"]:
-            warnings.warn(
-                Caveat(
-                    f"data_files={pattern} also puts {list_names(held)} into the training text. Use dataset=FOLDER to hold "
-                    "these files out.",
-                    "the training text may include validation or test files",
-                ),
-                stacklevel=3,
-            )
-
-
-def _csv_options(file: Path, column: str) -> dict[str, Any]:
+def _csv_options(file: Path, column: str, encoding: str | None) -> dict[str, Any]:
     """Return CSV reader options that keep "NA" as text, and use the separator under which the header contains `column`."""
-    header = read_head(file)[:1]
+    header = read_head(file, 1, encoding)
     fitting = (mark for mark in ",\t;|" if column in next(csv.reader(header, delimiter=mark), ()))
     return {"sep": next(fitting, "\t" if ".tsv" in file.suffixes else ","), "keep_default_na": False}
 
@@ -144,6 +131,8 @@ def _read_column(split: Any, column: str) -> Iterator[Piece]:
             row = next(rows)
         except StopIteration:
             return
+        except UnicodeError as error:
+            raise undecodable(f"The data set from row {number} on", error) from None
         except Exception as error:  # each format and network failure raises a different type
             raise ValueError(
                 f"The data set cannot be read from row {number} on ({type(error).__name__}: {error}). Repair its files, or "

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import logging
+import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments._overrides import read_key
+from experiments.config import limits
 from experiments.config.cli import command_line, precedence
 from experiments.config.cli.precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
 from experiments.config.options import compose_cached, raise_as_value_error
@@ -129,6 +131,7 @@ def _expand(options: Sequence[str], rules: str) -> tuple[Methods, list[Arranged]
                     f"{argument} is a flag of train only. tune takes --config-dir, --config-path and --config-name."
                 )
             override = parser.parse_override(argument)
+            limits.check_runs(math.prod(map(len, alternatives)) * limits.count_values(override))
             values = override.sweep_string_iterator() if override.is_sweep_override() else ()
             values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly
             alternatives.append([f"{override.get_key_element()}={value}" for value in values] or [argument])

@@ -8,6 +8,8 @@ from typing import Any, TypeGuard
 
 import yaml
 
+from experiments.config import limits
+
 RANGE = re.compile(r"(log)?uniform\(\s*([^,\s]+)\s*,\s*([^,\s]+)\s*\)")
 Values = list[Any] | tuple[float, float, bool]  # a list, or a range: low, high, and whether it is logarithmic
 
@@ -23,9 +25,10 @@ def read(text: str) -> dict[str, Values]:
     # Without quotes, YAML would split a range at its comma.
     quoted = RANGE.sub(lambda match: f"'{match[0]}'", text)
     try:
+        limits.check_yaml(quoted)
         parsed = yaml.safe_load(quoted)
     except yaml.YAMLError as error:
-        raise ValueError(f"over={text} cannot be read ({' '.join(str(error).split())}). {REMEDY}") from None
+        raise ValueError(f"over={text:.200} cannot be read ({' '.join(str(error).split())}). {REMEDY}") from None
     if not isinstance(parsed, dict) or not parsed:
         raise ValueError(f"over={text} must map options to their values. {REMEDY}")
     space: dict[str, Values] = {}
@@ -80,6 +83,7 @@ def points(ranges: Mapping[str, Any], trials: int, *, former: bool = False) -> l
     """
     lists = {key: values for key, values in ranges.items() if isinstance(values, list)}
     spans = {key: values for key, values in ranges.items() if not isinstance(values, list)}
+    limits.check_combinations(math.prod(map(len, lists.values())))
     list_points = [dict(zip(lists, values)) for values in itertools.product(*lists.values())]
     if not spans:
         return list_points

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from experiments._overrides import read_value
 from experiments.comparison.stats.significance import join_labels
+from experiments.config.limits import check_combinations
 from experiments.record.provenance.search_origin import UNEQUAL
 from experiments.tuning import ranges
 from experiments.tuning.halving import THIRD, Point, lengths, words
@@ -29,6 +30,7 @@ def spread_points(space: Mapping[str, Values], trials: int) -> list[dict[str, An
     combinations = math.prod(map(len, lists.values()))
     if len(spans) != 1 or combinations == 1 or trials // combinations > 2:
         return ranges.points(space, trials)
+    check_combinations(combinations)
     ((key, span),) = spans.items()
     from_lists = [dict(zip(lists, values)) for values in itertools.product(*lists.values())]
     # With a stride near the golden section, every value of a list meets all parts of the range.

@@ -93,7 +93,7 @@ class SignFlip(Attack):
 
 @dataclass(frozen=True)
 class LabelFlip(Attack):
-    """Sends honest messages, but trains on wrong labels: c becomes C − 1 − c.
+    """Sends honest messages, but trains on wrong labels: the sorted classes are reversed, so c becomes C − 1 − c.
 
     The run flips them in a copy of the task, by the task's method `flip_labels(workers)`.
     """

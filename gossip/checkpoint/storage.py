@@ -165,7 +165,9 @@ def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
     try:
         table = archive.load(path, lazy)
     except Exception as error:
-        raise CheckpointError(f"{path} cannot be read as a checkpoint ({error}). Resume from another one.") from error
+        previous = path.with_stem(f"{path.stem}.1")
+        remedy = f"Copy the previous one, {previous.name}, over it" if previous.is_file() else "Resume from another one"
+        raise CheckpointError(f"{path} cannot be read as a checkpoint ({error}). {remedy}.") from error
     if not isinstance(table, dict) or "version" not in table:
         raise CheckpointError(
             f"{path} is a file of torch.save, but not a gossip checkpoint. Load it with torch.load, or pass a file that "

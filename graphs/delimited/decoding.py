@@ -1,9 +1,8 @@
 """Decodes a file to text, handling compression, encodings and line endings."""
 
 import bz2
-import codecs
-import contextlib
 import gzip
+import json
 import lzma
 import zlib
 from pathlib import Path
@@ -18,30 +17,31 @@ _COPIES = 6  # parsing takes about this many times the file's size in memory
 def decode(path: Path, encoding: str | None = None, prefix: str = "") -> tuple[str, str]:
     """Read a plain or compressed file, and return its text with Unix line endings and the name of its encoding.
 
-    Without `encoding`, a byte-order mark decides; then UTF-8, Windows-1252 and Latin-1 are tried. `prefix`, such as "task.",
-    is prepended to option names in errors.
+    `prefix`, such as "task.", is prepended to option names in errors.
     """
     data = _read_bytes(path)
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise ValueError(f"{path} is a workbook or a zip archive, not text. Save it as CSV, or unpack it.")
-    candidates = [encoding] if encoding else _candidate_encodings(data)
-    for name in candidates:
-        with contextlib.suppress(UnicodeError, LookupError):
-            text = data.decode(name).replace("\ufeff", "").replace("\0", "").removesuffix("\x1a")
-            return text.replace("\r\n", "\n").replace("\r", "\n"), name
-    raise ValueError(f"{path} cannot be decoded as {candidates[0]}. Save it as UTF-8, or set {prefix}encoding.")
+    name = choose_encoding(data, encoding)
+    try:
+        text = data.decode(name).replace("\ufeff", "").rstrip("\0\x1a")
+    except (UnicodeError, LookupError) as error:
+        raise undecodable(path, error, prefix) from None
+    if "\0" in text and not encoding:
+        raise undecodable(path, "it has the byte 0", prefix)
+    return text.replace("\0", "").replace("\r\n", "\n").replace("\r", "\n"), name.upper().removesuffix("-SIG")
 
 
-def _candidate_encodings(data: bytearray) -> list[str]:
-    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return ["UTF-32"]
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return ["UTF-16"]
-    even_zeros = data[0:1000:2].count(0)
-    odd_zeros = data[1:1000:2].count(0)
-    if abs(even_zeros - odd_zeros) > min(len(data), 1000) / 4:  # every other byte of mostly Latin text is zero
-        return ["UTF-16-BE" if even_zeros > odd_zeros else "UTF-16-LE"]
-    return ["UTF-8", "Windows-1252", "Latin-1"]
+def choose_encoding(start: bytes | bytearray, encoding: str | None = None) -> str:
+    """Return `encoding`, or else the codec of a file that starts with these bytes: UTF-8, unless they mark UTF-16 or UTF-32."""
+    return encoding or json.detect_encoding(start)
+
+
+def undecodable(path: Path | str, reason: object, prefix: str = "") -> ValueError:
+    """Return the error for a file whose bytes are not text in its encoding."""
+    return ValueError(
+        f"{path} cannot be decoded ({reason}). Save it as UTF-8, or name its encoding, as in {prefix}encoding=cp1252."
+    )
 
 
 def _read_bytes(path: Path) -> bytearray:

@@ -28,9 +28,9 @@ def read(
 ) -> Sheet:
     """Read delimited text with Python's `csv` parser. Options that are None are detected from the file.
 
-    The encoding is UTF-8, UTF-16 or that of a byte-order mark, and otherwise Windows-1252. The decimal mark is found for each
-    column. Blank lines, comments (#, %), titles above the header, a row of units, repeated headers and a final row named Total
-    are skipped.
+    The encoding is UTF-8, unless a byte-order mark picks another. Other bytes raise ValueError. The decimal mark is found
+    for each column. Blank lines, comments (#, %), titles above the header, a row of units, repeated headers and a final row
+    named Total are skipped.
 
     Numbers may have thousands separators and a common unit (12 kg, 7 %, $5), and a negative one may be written (12) or 12-.
     Empty cells, question marks, the NULL of database dumps and the error codes of spreadsheets are missing values. Among

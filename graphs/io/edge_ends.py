@@ -1,13 +1,11 @@
 """Finds the source and target columns of edge lists and link tables, and maps their labels to worker ids."""
 
 import re
-import warnings
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 
 from graphs.delimited import Sheet, fold, notation
 from graphs.io.convert import whole_number
-from graphs.limits import check_memory
 from graphs.numbers import MOST_WORKERS, worker_count
 
 _NODE = "(node|vertex|worker|host|rank|peer|city|site|router|endpoint|id|name)"
@@ -15,6 +13,8 @@ ENDS = {  # patterns for the names of the source and target columns, after `fold
     "source": rf"{_NODE}?(source|src|from|sender|origin|start){_NODE}*|{_NODE}+[1a]|u|i",
     "target": rf"{_NODE}?(target|tgt|dst|dest|destination|to|receiver|end){_NODE}*|{_NODE}+[2b]|v|j",
 }
+# These columns may also describe the workers that other columns name.
+_AREAS = {"source": "(source|src|from)(region|zone)", "target": "(target|dst|dest|destination|to)(region|zone)"}
 _PAIR = re.compile(
     r"(.*)(a|x|1|0|left|head|parent|row|first|von|de) \1(b|y|2|1|right|tail|child|col|column|second|nach|vers)|"
     rf"{_NODE} (neighbou?r|peer)"
@@ -25,7 +25,7 @@ _INDEX_OR_WORKER = re.compile(f"id|idx|index|no|nr|row{_POSITION}")
 _OTHER = re.compile(
     r"(weight|cost|price|length|distance|loss|jitter|std|stddev|error|hop|count|timestamp|date|year|type|label)s?"
 )
-_BYTES_PER_WORKER = 64  # degrees, components and self weights
+_DATE = re.compile(r"\d{4}-\d\d-\d\d\b")
 
 
 def names_ends(row: list[str], below: Sequence[list[str]]) -> bool:
@@ -68,9 +68,11 @@ def locate_ends(sheet: Sheet, taken: Collection[int], most: int) -> dict[str, in
     pairs = [pair for pair in pairwise(left) if _PAIR.fullmatch(" ".join(fold(sheet.names[k]) for k in pair))]
     if len(pairs) == 1 and not named_ends:
         return dict(zip(ENDS, pairs[0]))
-    candidates = [k for k in left if not names_other_thing(sheet.names[k])]
+    candidates = [k for k in left if not (names_other_thing(sheet.names[k]) or _DATE.match(sheet.cell(k, 0)))]
     if missing and (ends := locate_axes(sheet) or _locate_ends_with_index(sheet, named_ends, candidates)):
         return ends
+    if not named_ends and len(candidates) > 2 and len(areas := sheet.locate(_AREAS)) == 2:
+        return areas
     if len(candidates) <= len(missing) or not missing:
         return named_ends | dict(zip(missing, candidates))
     guess = dict(zip(ENDS, sheet.remaining()))
@@ -172,11 +174,9 @@ def worker_numbers(
         place = sheet.where(row) if row < len(sheet.lines) else sheet.path
         raise ValueError(f"{place}: worker ids must be below {limit}, got {largest}. {remedy}.")
     if n is None and largest >= len(distinct):
-        check_memory(f"The workers 0 to {largest} of {sheet.path}", _BYTES_PER_WORKER * (largest + 1), remedy)
         absent = next(number for number, label in enumerate(distinct) if number != label)
-        warnings.warn(
+        raise ValueError(
             f"Worker {absent} has no edge in {sheet.path}, which names {len(distinct)} of {largest + 1} workers. Workers count "
-            f"from 0. {remedy}; n={largest + 1} keeps the isolated ones.",
-            stacklevel=3,
+            f"from 0. {remedy}; n={largest + 1} keeps the isolated ones."
         )
     return ids, n or largest + 1, None

@@ -1,6 +1,6 @@
 """Every shipped recipe and schedule with 128 and 1,024 workers, relative to D-PSGD on a ring.
 
-    python -m tests.benchmarks.many_workers recipe=fedavg "algorithm=diloco cost=wan"    # only these cases
+    python -m tests.benchmarks.many_workers recipe=sampled_dpsgd "algorithm=diloco cost=wan"    # only these cases
 
 Each case is a run of `gossip-sgd train` on a quadratic, in a forked process that has imported the toolkit. Times are
 processor seconds on one thread. A round includes its share of two evaluations, where simulated time is computed.

@@ -234,7 +234,7 @@ def simulate_plainly(words, eps, rounds):
 
 
 def mark_recipe(path):
-    in_ci = path.stem in ("adpsgd", "choco_block_sign", "fedavg")
+    in_ci = path.stem in ("adpsgd", "choco_block_sign", "sampled_dpsgd")
     return pytest.param(path.stem, marks=[] if in_ci else [pytest.mark.slow])
 
 

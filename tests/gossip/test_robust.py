@@ -306,8 +306,8 @@ def test_ineffective_attack_raises_or_warns(algorithm):
         gossip.Incompatible, match="SignFlip would have no effect on an algorithm that sends to all workers at once"
     ):
         list(run(attack=attacks.SignFlip()))
-    with pytest.warns(UserWarning, match="LabelFlip does nothing here: function has no method flip_labels"):
-        assert len(list(run(attack=attacks.LabelFlip()))) == 1
+    with pytest.raises(gossip.Incompatible, match="LabelFlip would have no effect: function has no method flip_labels"):
+        list(run(attack=attacks.LabelFlip()))
 
 
 @dataclass(frozen=True)

@@ -174,8 +174,8 @@ def test_repeated_edges_are_reported_and_collapsed():  # GRAPH-14
         Topology(2, torch.tensor([[0, 0], [1, 1]]))
 
 
-def test_one_based_edge_list_warns():  # the graph would not be connected
-    with pytest.warns(UserWarning, match="Worker 0 has no edge.*subtract 1"):
+def test_one_based_edge_list_is_refused():  # the graph would not be connected
+    with pytest.raises(ValueError, match="Worker 0 has no edge.*subtract 1.*n=4"):
         from_edges([(1, 2), (2, 3)])
     assert from_edges([(1, 2), (2, 3)], n=4).isolated == (0,)
 
@@ -265,7 +265,7 @@ def test_a_topology_is_frozen():
         (lambda: from_networkx(nx.Graph()), "no nodes"),
         (lambda: Topology(torch.tensor(2.5), torch.empty(2, 0)), "n must be an integer >= 1, got tensor\\(2.5"),
         (lambda: from_edges([(10**12, 1)]), "beyond the limit of 67,108,864 workers.*renumbered"),
-        (lambda: ring(10**20), "beyond the limit of 67,108,864 workers"),
+        (lambda: ring(10**20), "beyond the limit of 67,108,864 workers. Use fewer"),
         (lambda: circulant(6, [1.5]), "an offset must be an integer, got 1.5"),
         (lambda: from_edges([(0, 1), (2, None)]), "missing label"),
         (lambda: from_edges(np.array([[0, np.nan]])), "missing label"),

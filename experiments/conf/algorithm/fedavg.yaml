@@ -1,4 +1,4 @@
-# FedAvg as published, with a server model. recipe=fedavg is a different method.
+# FedAvg as published, with a server model.
 _target_: gossip.FedAvg
 optimizer: ${optimizer}
 count: null  # workers that are sampled in a round; null: all

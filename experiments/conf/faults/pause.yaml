@@ -1,4 +1,4 @@
-# A worker pauses for `lasting` seconds.
+# A worker pauses for `lasting` seconds. A simulation needs a cost for that, such as cost=lan.
 _target_: gossip.faults.Pause
 worker: 1  # the id of the affected worker
 lasting: 5.0  # the length of the pause, in seconds

@@ -1,8 +1,9 @@
 """Reads the plain or compressed text files of a corpus in chunks, and assigns them to splits by their names."""
 
-import codecs
+import glob
 import json
 import lzma
+import os
 import re
 import warnings
 import zlib
@@ -11,7 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossip.utils.caveat import Caveat
-from graphs.delimited.decoding import OPENERS
+from graphs.delimited import fold
+from graphs.delimited.decoding import OPENERS, choose_encoding, undecodable
 
 FORMATS = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".parquet": "parquet", ".arrow": "arrow"}
 FORMATS |= {".csv": "csv", ".tsv": "csv", ".txt": "text"}
@@ -19,29 +21,33 @@ _SPLITS = {"train": "train|training", "val": "val|valid|validation|dev|eval", "t
 _SPLIT = re.compile("|".join(f"(?<![a-z])(?P<{split}>{words})(?![a-z])" for split, words in _SPLITS.items()), re.I)
 
 
-def read_pieces(path: Path, size: int) -> Iterator[str]:
-    """Yield the text of a file in chunks of `size` characters. It must be UTF-8, or UTF-16 with a byte-order mark."""
+def find_encoding(path: Path, encoding: str | None = None) -> str:
+    """Return the codec of a plain or compressed file, see `choose_encoding`."""
+    with OPENERS.get(path.suffix.lower(), open)(path, "rb") as file:
+        return choose_encoding(file.read(4), encoding)
+
+
+def read_pieces(path: Path, size: int, encoding: str | None = None, prefix: str = "") -> Iterator[str]:
+    """Yield the text of a file in chunks of `size` characters. `prefix` is prepended to option names in errors."""
     opener = OPENERS.get(path.suffix.lower(), open)
     try:
-        with opener(path, "rb") as raw:
-            is_utf16 = raw.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-        with opener(path, "rt", encoding="utf-16" if is_utf16 else "utf-8-sig") as file:
+        with opener(path, "rt", encoding=find_encoding(path, encoding)) as file:
             while text := file.read(size):
+                if "\0" in text and not encoding:
+                    raise undecodable(path, "it has the byte 0", prefix)
                 yield text
-    except UnicodeDecodeError as error:
-        raise ValueError(
-            f"{path} is not UTF-8 text (it has the byte {error.object[error.start]:#x}). Convert, unpack or remove it."
-        ) from None
+    except (UnicodeError, LookupError) as error:
+        raise undecodable(path, error, prefix) from None
     except (EOFError, OSError, zlib.error, lzma.LZMAError) as error:
         if opener is open:
             raise
         raise ValueError(f"{path} cannot be unpacked ({error}). It may be truncated. Copy it again.") from None
 
 
-def read_head(path: Path, count: int = 3) -> list[str]:
+def read_head(path: Path, count: int = 3, encoding: str | None = None) -> list[str]:
     """Return the first `count` non-empty lines of a file, or [] if it is not text. The last line may be truncated."""
     with suppress(ValueError):
-        return [line for line in next(read_pieces(path, 1 << 20), "").split("\n") if line.strip()][:count]
+        return [line for line in next(read_pieces(path, 1 << 20, encoding), "").split("\n") if line.strip()][:count]
     return []
 
 
@@ -55,28 +61,31 @@ def find_format(file: Path) -> str | None:
     return kind
 
 
-def sort_into_splits(files: Sequence[Path], root: Path) -> dict[str, list[Path]]:
+def sort_into_splits(files: Sequence[Path], root: Path, *, warns: bool = True) -> dict[str, list[Path]]:
     """Assign files to the splits "train", "val" and "test", by the last such word in their paths below `root`.
 
     A book may have "test" in its title. So unless another file has "train" in its name, the word must be the whole name of a
-    file or of its top folder, apart from trailing digits. Otherwise the file is used for training, with a warning.
+    file or of its top folder, apart from trailing digits, or be all that tells the name from another, as in news_test.txt
+    beside news.txt. Otherwise the file is used for training, with a warning if `warns`.
     """
     names = {file: file.relative_to(root).as_posix() for file in files}
     splits_in_name = {file: [match.lastgroup for match in _SPLIT.finditer(name)][-1:] for file, name in names.items()}
     has_train = ["train"] in splits_in_name.values()
+    unmarked = {fold(names[file]) for file, matches in splits_in_name.items() if not matches}
     splits: dict[str, list[Path]] = {split: [] for split in _SPLITS}
     ambiguous = []
     for file, matches in splits_in_name.items():
         split = str(matches[0]) if matches else "train"
         top_name = re.split(r"[./]", names[file])[0].rstrip("0123456789_- ")
-        if split != "train" and not (has_train or _SPLIT.fullmatch(top_name)):
+        has_twin = fold(_SPLIT.sub("", names[file])) in unmarked
+        if split != "train" and not (has_train or has_twin or _SPLIT.fullmatch(top_name)):
             split = "train"
             ambiguous.append(file)
         splits[split].append(file)
     if not splits["train"]:
         splits = {"train": list(files), "val": [], "test": []}
         ambiguous = list(files)
-    if ambiguous and len(files) > 1:
+    if warns and ambiguous and len(files) > 1:
         warnings.warn(
             Caveat(
                 f"The training text includes files whose names suggest validation or test data: {list_names(ambiguous)}. To "
@@ -86,6 +95,20 @@ def sort_into_splits(files: Sequence[Path], root: Path) -> dict[str, list[Path]]
             stacklevel=2,
         )
     return splits
+
+
+def hold_out_matches(data_files: str | Sequence[str]) -> dict[str, list[str]] | None:
+    """Return `data_files` by the splits of `datasets`, or None if these local paths or patterns match only training files."""
+    patterns = [data_files] if isinstance(data_files, str) else data_files
+    matches = ([text] if os.path.isfile(text) else sorted(glob.glob(text, recursive=True)) for text in patterns)
+    files = [Path(name).absolute() for names in matches for name in names if os.path.isfile(name)]
+    if len(set(files)) < 2:
+        return None
+    splits = sort_into_splits(files, Path(os.path.commonpath(files)), warns=False)
+    if splits["train"] == files:
+        return None
+    names = {"train": "train", "val": "validation", "test": "test"}
+    return {names[split]: [glob.escape(str(file)) for file in part] for split, part in splits.items() if part}
 
 
 def list_names(files: Sequence[Path]) -> str:

@@ -27,7 +27,16 @@ def save(partition: Partition, path: str | Path) -> None:
     Path(path).write_text(json.dumps(data) + "\n", encoding="utf-8")
 
 
-def load(labels: Tensor, n: int, seed: int = 0, *, path: str, relabelled: bool = False, hint: str = "") -> Partition:
+def load(
+    labels: Tensor,
+    n: int,
+    seed: int = 0,
+    *,
+    path: str,
+    relabelled: bool = False,
+    hint: str = "",
+    encoding: str | None = None,
+) -> Partition:
     """Load a partition from a file, for partition=file. `seed` has no effect, and the hash of the labels is optional.
 
     The file may also map each client to its sample indices, in JSON or as a Python dict: {"0": [0, 4], "1": [1, 5]}. Worker i is
@@ -42,7 +51,7 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str, relabelled: bool =
     """
     y = torch.from_numpy(checked(labels, n, 0)[0])
     try:
-        data = _parse(decode(existing(path))[0])
+        data = _parse(decode(existing(path), encoding, "partition.")[0])
         parts = tuple(torch.tensor(part) for part in data["workers"])
         if not parts or any(part.ndim != 1 for part in parts):
             raise ValueError("each worker must have a list of sample indices")

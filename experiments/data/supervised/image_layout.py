@@ -1,36 +1,33 @@
-"""Describes images that a run reads in another layout than they have. It changes nothing, so that earlier results stay."""
+"""Refuses images that a model or the preprocessing would read in another layout than they have."""
 
 import math
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from torch import nn
 
-from gossip.utils.caveat import Caveat
+from experiments.data.models.channels import find_image_shape
 
 _MOVE = "Move the channels to the front: x.transpose(0, 3, 1, 2) in NumPy, or x.permute(0, 3, 1, 2) in torch."
 
 
-def check_image_layout(model: nn.Module, shapes: Sequence[tuple[int, ...]]) -> Iterator[Caveat]:
-    """Check the inputs of a model that begins by reshaping them to images, as the built-in convolutional models do."""
-    layers: list[Any] = list(model)[:2] if type(model) is nn.Sequential and len(shapes) == 1 else []
-    if list(map(type, layers)) != [nn.Flatten, nn.Unflatten] or len(layers[1].unflattened_size) != 3:
+def check_image_layout(model: nn.Module, shapes: Sequence[tuple[int, ...]]) -> None:
+    """Raise ValueError if a model begins by reshaping its inputs to images, and that scrambles them."""
+    if len(shapes) != 1 or (read := find_image_shape(model)) is None or math.prod(shapes[0]) != math.prod(read):
         return
-    shape, read = shapes[0], tuple(layers[1].unflattened_size)
-    axes, expected = ([size for size in each if size != 1] for each in (shape, read))
-    if len(axes) > 1 and axes not in (expected, [read[0], read[1] * read[2]]) and math.prod(shape) == math.prod(read):
-        cure = _MOVE if shape == (*read[1:], read[0]) else "Use the model mlp, or your own."
-        text = (
-            f"The model reads samples of the shape {shape} as (channels, height, width) = {read}, which scrambles them."
+    axes = [size for size in shapes[0] if size != 1]
+    side_lengths = [size for size in read[1:] if size != 1]
+    if len(axes) > 1 and side_lengths and axes[-len(side_lengths) :] != side_lengths and axes[-1] % math.prod(read[1:]):
+        cure = _MOVE if shapes[0] == (*read[1:], read[0]) else "Reshape them yourself, or use the model mlp."
+        raise ValueError(
+            f"The model would read samples of the shape {shapes[0]} as (channels, height, width) = {read}, which scrambles "
+            f"them. {cure}"
         )
-        yield Caveat(f"{text} {cure}", "the model scrambled the pixels of its images")
 
 
-def check_channels_first(shape: tuple[int, ...]) -> Iterator[Caveat]:
-    """Check the shape (c, h, w) of the images that are standardised or augmented."""
+def check_channels_first(shape: Sequence[int]) -> None:
+    """Raise ValueError if images that are to be standardised or augmented have their channels last."""
     if shape[2] <= 4 < shape[0] and shape[1] > 4:
-        text = (
-            f"task.standardise and task.augment read images as (channels, height, width), but the shape {shape} seems to have "
-            f"its channels last, so they take rows for channels. {_MOVE}"
+        raise ValueError(
+            f"task.standardise and task.augment read images as (channels, height, width), but the shape {tuple(shape)} has "
+            f"its channels last. {_MOVE}"
         )
-        yield Caveat(text, "the preprocessing took the images' rows for channels")

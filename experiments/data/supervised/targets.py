@@ -1,9 +1,10 @@
 """Recognizes the forms of targets and data, and describes those that a run may read otherwise than they are meant.
 
-A correct program could have any of these forms, so each gives a warning and changes nothing.
+A form that a correct program could have gives a warning, and changes nothing.
 """
 
-from collections.abc import Callable, Iterator
+import operator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from experiments.data.partition import Partition
 from gossip.utils.caveat import Caveat
 
 FEW = 20  # whole numbers with at most this many distinct values look like classes
+_MOST_TABLES = 64  # a longer list holds samples
 BY_LABEL = ("dirichlet", "balanced_dirichlet", "by_label", "sorted_by_label")
 WITHOUT_LABELS = (
     "iid",
@@ -103,37 +105,43 @@ def check_default_regression(first: Tensor, float_classes: int) -> Iterator[Cave
         yield Caveat(text, "float targets that look like classes were fitted as values")
 
 
-def check_flip(first: Tensor, classes: set[int]) -> Iterator[Caveat]:
-    """Check that c → C − 1 − c permutes the classes. `first` is a batch of targets."""
-    if is_one_hot(first, 1) or is_one_hot(first, -1):
-        problem = "the targets look one-hot, so it swaps their zeros and ones. Pass class numbers, such as y.argmax(1)"
-    elif 0 not in classes and first.shape[1:].numel() == 1:
-        problem = (
-            f"the labels run from {min(classes)} to {max(classes)} without a class 0. It turns {max(classes)} into 0, and "
-            "leaves negative labels alone. Renumber them with np.unique(y, return_inverse=True)[1]"
-        )
-    else:
-        return
-    yield Caveat(
-        f"attack=label_flip expects the classes 0 … C − 1, but {problem}.", "the labels may be flipped wrongly"
+def match_columns(train: Any, test: Any) -> Any:
+    """Return `test` with the columns of each DataFrame in the order of that in `train`, or `test` itself if they are.
+
+    Raises ValueError if the tables share a name in different positions, but cannot be matched by their names.
+    """
+    if isinstance(train, Mapping) and isinstance(test, Mapping):
+        matched = {key: match_columns(train.get(key), part) for key, part in test.items()}
+        return test if all(matched[key] is part for key, part in test.items()) else matched
+    if isinstance(train, list | tuple) and isinstance(test, list | tuple) and len(train) == len(test) <= _MOST_TABLES:
+        parts = list(map(match_columns, train, test))
+        if all(map(operator.is_, parts, test)):
+            return test
+        return parts if isinstance(test, list) else tuple(parts)
+    names, test_names = (
+        list(table.columns) if hasattr(table, "iloc") and table.ndim == 2 else [] for table in (train, test)
     )
+    if not names or names == test_names:
+        return test
+    if len(names) == len(test_names) == len(set(names) & set(test_names)):
+        return test[names]
+    # Numbers may be only the positions in two files.
+    shared = {name for name in set(names) & set(test_names) if isinstance(name, str)}
+    if any(name != other and name in shared for name, other in zip(names, test_names)):
+        raise ValueError(
+            f"The columns of test, {test_names!r:.200}, do not match those of train, {names!r:.200}. Give both the same "
+            "columns, or pass arrays to match them by position."
+        )
+    return test
 
 
 def check_containers(train: Any, test: Any, n: int) -> Iterator[Caveat]:
     """Check the data as the user has given them, for what their conversion to tensors would hide."""
-    if _is_pair_of_arrays(train) and _is_pair_of_arrays(test):
-        for tables in zip(train, test):
-            names, test_names = (list(getattr(table, "columns", ())) for table in tables)
-            shared = set(names) & set(test_names)
-            if set(names) != set(test_names):  # then numbers are only the positions in two files
-                shared = {name for name in shared if isinstance(name, str)}
-            if any(name != other and name in shared for name, other in zip(names, test_names)):
-                text = (
-                    "The columns of test are in another order than those of train, but they are read by position. Select "
-                    "them by name, as in x_test[x_train.columns]."
-                )
-                yield Caveat(text, "the test columns are in another order than the training columns")
-    elif isinstance(train, list | tuple) and len(train) > 1:
+    if (
+        isinstance(train, list | tuple)
+        and len(train) > 1
+        and not (_is_pair_of_arrays(train) and _is_pair_of_arrays(test))
+    ):
         is_zipped = _holds_lists_of_parts(train)
         pairs = list(zip(*train)) if is_zipped else train
         test = getattr(test, "tensors", test)

@@ -6,14 +6,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from experiments.data.files.text_files import find_encoding
 from experiments.data.files.token_files import natural
 from experiments.data.models import libraries
 from experiments.data.supervised.samples import FEW
+from graphs.delimited.decoding import undecodable
 
 EXTRA = "'.[hf]'"
 FILE = "file"  # the column with the index of each row's file
 TEST_SPLITS = ("test", "validation", "valid")
 TEST_SHARE = 0.1
+TEXT_FORMATS = ("csv", "json", "text")
 
 
 class LocalFiles(NamedTuple):
@@ -53,6 +56,8 @@ def load_splits(
         raise ValueError(f"{data_files or path} has no rows. It may be truncated. Copy or write it again.") from None
     except (OSError, RuntimeError, datasets.exceptions.DatasetsError) as error:
         prefix = "task." if option.startswith("task.") else ""
+        if isinstance(error.__cause__, UnicodeError):
+            raise undecodable(data_files or path, error.__cause__, prefix) from None
         raise ValueError(
             f"{option}={path} cannot be loaded ({error.__cause__ or error}). Expected a name on the Hugging Face Hub, a "
             f"folder, or a format with {prefix}data_files. Without a network, use a folder written by save_to_disk."
@@ -86,6 +91,15 @@ def find_files(path: str, name: str | None, data_files: Any) -> LocalFiles:
     if not all(Path(file).is_file() for names in files.values() for file in names):
         return LocalFiles("", {})
     return LocalFiles(builder.name, files, getattr(builder.config, "sep", ","))
+
+
+def choose_codec(local: LocalFiles, encoding: str | None) -> dict[str, Any]:
+    """Return the options with which `datasets` decodes text files. By itself, it looks for no byte-order mark."""
+    first = next((Path(file) for files in local.splits.values() for file in files), None)
+    if encoding is None and first is not None and local.format in TEXT_FORMATS:
+        found = find_encoding(first)
+        encoding = None if found.startswith("utf-8") else found
+    return {"encoding": encoding} if encoding else {}
 
 
 def add_file_column(split: Any, files: list[str], sizes: list[int]) -> Any:

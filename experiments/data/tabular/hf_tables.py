@@ -72,7 +72,7 @@ def read_tables(
 
 
 def _read_first_row(file: Path, separator: str) -> tuple[str, ...]:
-    """Return the header as `datasets` would read it; it is empty if the file is not in UTF-8."""
+    """Return the header as `datasets` would read it; it is empty if the file cannot be decoded."""
     return tuple(next(csv.reader(read_head(file)[:1], delimiter=separator), ()))
 
 

@@ -21,7 +21,7 @@ process the workers together.
 
 import warnings
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,6 +31,7 @@ from torch import Tensor
 
 from experiments.data import models
 from experiments.data.augment import _find_input_shape, _Standardising, preprocessing
+from experiments.data.files.text_files import FORMATS, hold_out_matches
 from experiments.data.models import libraries
 from experiments.data.models.factories import maker
 from experiments.data.partition import iid, number_groups, split_file
@@ -46,7 +47,7 @@ from experiments.data.text import chat_template, completion_notes, completions
 from experiments.data.text.encoding import encode, in_blocks
 from experiments.data.text.separators import find_separators
 from experiments.data.text.text_classification import TextClassification, choose_padding
-from experiments.data.traits import CHAT_TEMPLATE, DROPPED_UNLABELLED, SPREAD_TEST_ROWS
+from experiments.data.traits import CHAT_TEMPLATE, DROPPED_UNLABELLED, SPREAD_TEST_ROWS, TEST_FILES
 from experiments.data.transforms.custom_transforms import Transform, warn_of_thumbnails
 from gossip.utils.caveat import Caveat
 from graphs.delimited import fold
@@ -115,9 +116,14 @@ def hf(
     input_names = [str(column) for column in requested if column != ""]
     target = None if target is None else str(target)  # without a header, columns are called 0, 1, …
     named = input_names if target is None or target == "auto" else [*input_names, target]
+    source = data_files if isinstance(data_files, str) else path
+    traits: list[str] = []
+    is_one_split = data_files and path in FORMATS.values() and not isinstance(data_files, Mapping)
+    if is_one_split and (by_split := hold_out_matches(data_files)):
+        data_files = by_split
+        traits.append(TEST_FILES)
     local = hf_splits.find_files(path, name, data_files)
     table_options = {"separator": separator, "header": header, "encoding": encoding}
-    traits: list[str] = []
     splits, sizes = _load(path, name, data_files, local, table_options, named, target, traits)
     run = split_file.with_traits(run, traits)
     training = hf_splits.select_split(splits, train)
@@ -130,14 +136,14 @@ def hf(
 
     if getattr(partition, "keywords", {}).get("column") == FILE and FILE not in training.features:
         for key, files in local.splits.items():
-            counts = sizes.get(key) or [len(load_splits(local.format, None, file)["train"]) for file in files]
+            load = partial(load_splits, local.format, None, **hf_splits.choose_codec(local, encoding))
+            counts = sizes.get(key) or [len(load(file)["train"]) for file in files]
             splits[key] = hf_splits.add_file_column(splits[key], files, counts)
     if target is not None:
         test_rows = "random"
     elif local.format == "text" and all(len(files) == 1 for files in local.splits.values()):
         test_rows = "last"  # its rows are the lines of one text
     parts = hf_splits.choose_test(splits, train, test, target, test_rows, split_seed)
-    source = data_files if isinstance(data_files, str) else path
     run |= {"n": n, "partition": partition}
     if pair is not None and form == "completion":
         return _completion_task(parts, pair, source, tokenizer, model or models.lstm, context, traits, **run)
@@ -212,9 +218,11 @@ def _load(
             concatenate = libraries.imported("datasets", EXTRA).concatenate_datasets
             splits = {key: concatenate(parts) for key, parts in tables.items()}
             return splits, {key: [len(part) for part in parts] for key, parts in tables.items()}
-    elif any(value is not None for value in table_options.values()):
-        raise ValueError("task.separator, task.header and task.encoding apply only to local CSV and TSV files.")
-    return dict(load_splits(path, name, data_files)), {}
+    elif table_options["separator"] is not None or table_options["header"] is not None:
+        raise ValueError("task.separator and task.header apply only to local CSV and TSV files.")
+    elif table_options["encoding"] is not None and local.format not in hf_splits.TEXT_FORMATS:
+        raise ValueError("task.encoding applies only to local files of text, CSV or JSON.")
+    return dict(load_splits(path, name, data_files, **hf_splits.choose_codec(local, table_options["encoding"]))), {}
 
 
 def _infer(data: Any, input_names: Sequence[str], target_option: str | None, kind: str) -> Inferred:

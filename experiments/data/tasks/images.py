@@ -24,7 +24,14 @@ TESTS = ("test(ing)?", "val", "valid", "validation")
 
 
 def images(
-    path: str, size: int = 32, grey: bool = False, test: float = 0.2, split_seed: int = 0, **run: Any
+    path: str,
+    size: int = 32,
+    grey: bool = False,
+    test: float = 0.2,
+    split_seed: int = 0,
+    *,
+    encoding: str | None = None,
+    **run: Any,
 ) -> Supervised:
     """Create a classification task from a folder of images.
 
@@ -39,7 +46,7 @@ def images(
     folder = existing(path, "folder")
     if size < 1:
         raise ValueError(f"task.size must be at least 1 pixel, got {size}")
-    training, testing, notes = _find_images(folder)
+    training, testing, notes = _find_images(folder, encoding)
     if not training:
         raise ValueError(f"{path} has no images in subfolders. Use one subfolder per class, as in {path}/cat/1.png.")
     files = training + testing
@@ -58,7 +65,7 @@ def images(
     return task
 
 
-def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
+def _find_images(folder: Path, encoding: str | None) -> tuple[Labelled, Labelled, list[str]]:
     """Return the training images, the test images (empty without a test folder), and notes for the report."""
     # Descend through wrapper folders, such as an unpacked archive or a lone train/.
     while len(inner := _subfolders(folder)) == 1 and _subfolders(inner[0]):
@@ -76,7 +83,7 @@ def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
     notes = []
     classes = {label for _, label in training}
     for part in (part for parts in test_folders for part in parts):
-        for testing in (_by_subfolder(part if root == train[0] else _unwrap(part)), _by_annotation(part)):
+        for testing in (_by_subfolder(part if root == train[0] else _unwrap(part)), _by_annotation(part, encoding)):
             labels = {label for _, label in testing}
             if classes & labels:
                 if unknown := sorted(labels - classes):
@@ -122,9 +129,10 @@ def _by_subfolder(folder: Path) -> Labelled:
     return [(file, label.name) for label in _subfolders(folder) for file in _image_files(label)]
 
 
-def _by_annotation(folder: Path) -> Labelled:
+def _by_annotation(folder: Path, encoding: str | None) -> Labelled:
     """Label a folder's images from its *annotations.txt files, whose lines begin with a file name and a class."""
-    lines = (line for file in folder.glob("*annotations.txt") for line in delimited.decode(file)[0].split("\n"))
+    texts = (delimited.decode(file, encoding, "task.")[0] for file in folder.glob("*annotations.txt"))
+    lines = (line for text in texts for line in text.split("\n"))
     labels = {cells[0]: cells[1] for line in lines if len(cells := line.split()) > 1}
     return [(file, labels[file.name]) for file in _image_files(folder) if file.name in labels] if labels else []
 

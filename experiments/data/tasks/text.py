@@ -1,8 +1,7 @@
-"""Prediction of the next character, task=text: of any text file in UTF-8, or of a folder of them."""
+"""Prediction of the next character, task=text: of any text file, or of a folder of them."""
 
 import math
 import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,32 +18,31 @@ from experiments.data.models.transformer import GPT
 from experiments.data.partition import iid
 from experiments.data.supervised.losses import accuracy, same
 from experiments.data.supervised.task import Supervised
-from gossip.utils.caveat import Caveat
-from graphs.delimited.decoding import _COPIES, OPENERS
+from experiments.data.traits import TEST_FILES
+from graphs.delimited.decoding import _COPIES
 from graphs.limits import check_memory
 
 
-def text(path: str, **run: Any) -> Supervised:
+def text(path: str, *, encoding: str | None = None, **run: Any) -> Supervised:
     """Create a next-character prediction task from a file, or from all files in a folder except hidden ones.
 
-    The column `file` has their relative paths.
+    Files named val or test are never trained on, see `sort_into_splits`. The former are the test set, or else the latter. The
+    column `file` has the relative paths of the training files.
     """
     root = Path(path).expanduser()
     files = text_files(path)
+    held: list[Path] = []
+    if root.is_dir():
+        splits = sort_into_splits(files, root, warns=False)
+        files, held = splits["train"], splits["val"] or splits["test"]
     names = [file.relative_to(root).as_posix() if file != root else file.name for file in files]
-    with warnings.catch_warnings(action="ignore"):  # its advice is for token files
-        splits = sort_into_splits(files, root) if root.is_dir() else {"val": [], "test": []}
-    if held := splits["val"] + splits["test"]:
-        warnings.warn(
-            Caveat(
-                f"task=text trains on {list_names(held)}, too, because it ignores splits and tests on the end of each file. "
-                "Move validation and test files out of the folder.",
-                "the training text may include validation or test files",
-            ),
-            stacklevel=2,
-        )
-    _check_size(path, sum(file.stat().st_size for file in files))
-    return next_character([read(file) for file in files], {"file": names}, path, **run)
+    _check_size(path, sum(file.stat().st_size for file in files + held))
+    texts, held_out = ([read(file, encoding) for file in part] for part in (files, held))
+    about = f"{path} (held out: {list_names(held)})" if held else path
+    task = next_character(texts, {"file": names}, about, held_out=held_out, **run)
+    if held:
+        task.add_trait(TEST_FILES)
+    return task
 
 
 def text_files(path: str) -> list[Path]:
@@ -59,20 +57,13 @@ def text_files(path: str) -> list[Path]:
     return files
 
 
-def read(path: Path) -> str:
-    """Read a UTF-8 text file, which may be compressed."""
-    if path.suffix.lower() in OPENERS:
-        pieces = []
-        for piece in read_pieces(existing(path), 1 << 20):
-            _check_size(path, (len(pieces) << 20) + len(piece))
-            pieces.append(piece)
-        return "".join(pieces)
-    try:
-        return existing(path).read_text("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise ValueError(
-            f"{path} is not UTF-8 text (byte {error.start} is {error.object[error.start]:#x}). Convert or remove the file."
-        ) from None
+def read(path: Path, encoding: str | None = None) -> str:
+    """Read a text file, which may be compressed."""
+    pieces = []
+    for piece in read_pieces(existing(path), 1 << 20, encoding, "task."):
+        _check_size(path, (len(pieces) << 20) + len(piece))
+        pieces.append(piece)
+    return "".join(pieces)
 
 
 def _check_size(path: Path | str, size: int) -> None:
@@ -90,6 +81,7 @@ def next_character(
     context: int = 64,
     test: float = 0.1,
     test_samples: int | None = 256,
+    held_out: Sequence[str] = (),
     **run: Any,
 ) -> Supervised:
     """Create a next-character prediction task from several texts.
@@ -99,6 +91,7 @@ def next_character(
         context: T, how many characters the model sees. A sample is T characters, and its targets are the next one after each.
         test: the fraction at the end of each text that is held out for testing.
         test_samples: the maximum number of test samples, which are evenly spaced. None uses all.
+        held_out: texts that are the test set instead of that fraction.
         run: batch, seed, dtype and device, see `Supervised`.
 
     Fewer than T + 1 characters at the end of a text are left out.
@@ -108,15 +101,23 @@ def next_character(
             "task.context and task.test_samples must be at least 1, and task.test must be between 0 and 1, got "
             f"task.context={context}, task.test={test}, task.test_samples={test_samples}"
         )
-    alphabet, samples, counts = _cut_into_samples(texts, context)
-    test_counts = np.rint(test * counts).astype(int)
+    alphabet, samples, counts = _cut_into_samples([*texts, *held_out], context)
     size = f"{about}: {sum(map(len, texts))} characters in {len(texts)} texts"
+    if held_out:
+        test_counts = counts * (np.arange(len(counts)) >= len(texts))
+        if not 0 < test_counts.sum() < len(samples):
+            raise ValueError(
+                f"{size}. A training text and a held-out text must each be longer than task.context={context}. Use longer "
+                "texts, or a smaller context."
+            )
+    else:
+        test_counts = np.rint(test * counts).astype(int)
     if not test_counts.sum():
         raise ValueError(
             f"{size} give {len(samples)} samples of task.context={context}, and none to test. A text needs "
             f"{int(0.5 / test) + 1} samples to yield one test sample. Use longer texts, or a smaller context."
         )
-    text_index = np.repeat(np.arange(len(texts)), counts)
+    text_index = np.repeat(np.arange(len(counts)), counts)
     is_test = torch.from_numpy(np.arange(len(text_index)) >= (counts.cumsum() - test_counts)[text_index])
     train = samples[~is_test]
     tests = samples[is_test]
@@ -137,7 +138,7 @@ def next_character(
         labels=torch.from_numpy(labels),
         columns={name: np.array(values)[text_index] for name, values in columns.items()},
         about=f"{size}, {len(alphabet)} distinct characters; {short}\n"
-        "language model of characters, tested on the end of each text",
+        f"language model of characters, tested on {'the held-out texts' if held_out else 'the end of each text'}",
         context=context,
         **run,
     )

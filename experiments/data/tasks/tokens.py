@@ -179,8 +179,8 @@ class Tokens(Supervised):
             self.held_out = HeldOut(whole, None, test_sets)
         self.train_on(replace(whole, parts=rest, note=note))
 
-    def _last_class(self) -> int:
-        return self.vocabulary - 1
+    def _list_classes(self) -> Tensor:
+        return torch.arange(self.vocabulary)
 
 
 def _lazy_partition(train: Windows, partition: Callable[..., Any], n: int, seed: int) -> LazyPartition:

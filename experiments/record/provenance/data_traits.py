@@ -9,12 +9,20 @@ from pathlib import PurePath
 from typing import Any
 
 from experiments.data.protocols import model_of
-from experiments.data.traits import _ENCODED_CLASSES, _LABEL_ARGUMENT, _OF_MODELS, _OF_TARGETS, _OWN_LOSS, CUSTOM_LAYERS
+from experiments.data.traits import (
+    _ENCODED_CLASSES,
+    _LABEL_ARGUMENT,
+    _OF_MODELS,
+    _OF_TARGETS,
+    _OWN_LOSS,
+    CUSTOM_LAYERS,
+    OF_INPUTS,
+)
 from experiments.record.provenance.effective import class_of
 from experiments.record.provenance.settings import dump
 
 Traits = Collection[str] | None
-_FOUND_LATER = (*_OF_MODELS, *_OF_TARGETS)  # earlier releases did not look for these traits
+_FOUND_LATER = (*_OF_MODELS, *_OF_TARGETS, *OF_INPUTS)  # earlier releases did not look for these traits
 
 
 def get_traits(task: object) -> Traits:
@@ -77,6 +85,9 @@ def _identify_cause(header: Mapping[str, Any], trait: str) -> str:
         return _identify_model(header)
     task = _get_task(header)
     data = [task.get("data"), task.get("samples"), (header.get("data_digest") or {}).get("training set")]
+    if trait in OF_INPUTS:
+        named = [task.get(key) for key in ("data", "samples", "path", "data_files")]
+        return dump([named, _identify_model(header)])
     if trait != _ENCODED_CLASSES:
         return dump([data, _identify_model(header), task.get("loss"), task.get("metrics")])
     partition = header.get("config", {}).get("partition")

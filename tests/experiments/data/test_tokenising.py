@@ -116,6 +116,16 @@ def test_files_named_val_or_test_are_held_out(tmp_path, tokenizer, command, caps
     assert f"held out: corpus/{names[1]}" in capsys.readouterr().out
 
 
+def test_a_pattern_of_files_holds_out_the_test_file(tmp_path, tokenizer, command, datasets):
+    for name, text in zip(("train", "test"), TEXTS):
+        (tmp_path / f"{name}.jsonl").write_text(
+            json.dumps({"text": text}, ensure_ascii=False) + "\n", "cp1252", "replace"
+        )
+    texts = [text.encode("cp1252", "replace").decode("cp1252") for text in TEXTS[:2]]
+    assert command("dataset=json", "data_files=*.jsonl", "encoding=cp1252") == 0
+    assert written() == [encoded(tokenizer, [text]) for text in texts]
+
+
 def test_a_title_with_the_word_test_is_trained_on_with_a_warning(tmp_path, tokenizer, command):
     (tmp_path / "books").mkdir()
     for name, text in zip(("a.txt", "the_acid_test.txt"), TEXTS):
@@ -223,7 +233,7 @@ def test_an_interruption_leaves_nothing_and_no_file_is_overwritten(tmp_path, tok
         (["text=a.txt", "val_tokens=0.1"], "must be an integer"),
         (["text=a.txt", "val_tokens=1e6"], "0 tokens to train on"),
         (["text=a.txt", "tokenizer=."], "tokenizer=. cannot be loaded"),
-        (["text=latin.txt"], "latin.txt is not UTF-8 text"),
+        (["text=latin.txt"], "latin.txt cannot be decoded"),
         (["text=missing.txt"], "there is no file missing.txt"),
     ],
 )

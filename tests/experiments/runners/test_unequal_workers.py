@@ -534,10 +534,15 @@ def test_a_pause_that_the_budget_places_stays_on_a_resume(tmp_path, caplog, faul
     assert "other settings" not in caplog.text
 
 
-@pytest.mark.parametrize(("words", "warns"), [("", True), ("cost=lan", False), ("clock=live", False)])
-def test_a_pause_without_simulated_time_warns(tmp_path, words, warns):
-    command(tmp_path, f"faults=pause {words}")
-    assert any("the pause has no effect" in note.text for note in records.read(tmp_path).notes) == warns
+def test_a_pause_without_simulated_time_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="pause would have no effect.*cost=lan"):
+        command(tmp_path, "faults=pause")
+    with pytest.raises(ValueError, match="pause would have no effect.*cost="):
+        list(
+            gossip.simulate(lambda x, *_: x, gossip.DPSGD(), graphs.ring(3), 2, x0=torch.ones(2), faults=Pause(round=1))
+        )
+    command(tmp_path, "faults=pause clock=live")
+    assert records.read(tmp_path).status["status"] == "done"
 
 
 @pytest.mark.parametrize(("words", "warns"), [("faults=kill", True), ("faults=kill faults.round=4", False)])

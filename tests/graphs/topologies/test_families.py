@@ -72,13 +72,19 @@ def test_torus_degrees(a, b, c):
     assert torus(a, b).messages == a * b * (ends(a) + ends(b))
 
 
-def test_torus_is_the_product_of_rings(caplog):
+@pytest.mark.parametrize("family", [torus, grid])
+def test_one_number_is_the_number_of_workers(family):
+    assert family(16) == family(4, 4)
+    assert family(16).name == family(n=16).name
+    with pytest.raises(ValueError, match=r"sides \(1, 7\)"):
+        family(7)
+
+
+def test_torus_is_the_product_of_rings():
     product = nx.cartesian_product(nx.cycle_graph(3), nx.cycle_graph(5))
     names = {node: node[0] * 5 + node[1] for node in product}
     assert torus(3, 5) == from_networkx(nx.relabel_nodes(product, names))
-    assert torus(7) == ring(7)
-    assert "is a ring" in caplog.text
-    assert "torus(n=16)" in caplog.text
+    assert torus(1, 7) == ring(7)
     assert torus(2, 2) == hypercube(2)
     assert torus(4, 4).diameter == 4
 

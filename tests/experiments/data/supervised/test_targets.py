@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import experiments
+import gossip
 from experiments._migrations.corrections import find_corrections
 from experiments.data.chance import find_chance
 from experiments.data.models import seeded
@@ -97,9 +98,77 @@ def test_partition_that_fits_only_the_former_labels_is_kept_with_a_warning(is_sa
     assert not task.data_traits
 
 
-def test_flip_with_an_ignored_label_gives_no_warning(caplog):
-    make_task(nn.Linear(5, 10), Y - 1, partial(F.cross_entropy, ignore_index=-1)).flip_labels([0])
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize(
+    ("labels", "flipped"),
+    [
+        ([-1, 1], [1, -1]),
+        ([1, 2, 7], [7, 2, 1]),
+        ([0, 1, 3], [3, 2, 0]),
+        ([-1, 0, 1], [-1, 1, 0]),
+        ([-100, 1, 2], [-100, 2, 1]),
+    ],
+)
+def test_flip_reverses_the_sorted_classes(labels, flipped, is_lazy):
+    index = Y % len(labels)
+    x, y = index[:, None].float(), torch.tensor(labels)[index]
+    train = Loaded(list(zip(x, y))) if is_lazy else (x, y)
+    task = own.of(nn.Linear(1, 1), train, (x, y), 2, loss=lambda o, t: (o[:, 0] - t).square().mean())
+    task = task.with_flipped_labels([1])
+    for (inputs, targets), expected in zip(task.each_batch(torch.arange(2), 0), (labels, flipped)):
+        assert torch.equal(targets, torch.tensor(expected)[inputs[:, 0].long()])
+    assert ("other_classes" in get_traits(task)) == (0 not in labels)
+
+
+def test_flip_refuses_one_hot_targets():
+    with pytest.raises(ValueError, match="argmax"):
+        make_task(nn.Linear(5, 10), ONE_HOT, soft_entropy).flip_labels([0])
+
+
+@pytest.mark.parametrize("shape", [(300,), (100, 3)])
+def test_default_loss_applies_no_second_softmax(shape, caplog):
+    x, y = X.view(*shape, 5), Y.view(shape)
+    plain = seeded(0, nn.Linear, 5, 10)
+    model = nn.Sequential(plain, nn.Softmax(-1))
+    task, expected = (make_task(each, y, None, x) for each in (model, plain))
+    rows, workers = task.initial().expand(4, -1), torch.arange(4)
+    torch.testing.assert_close(task.gradient(rows, workers, 0), expected.gradient(rows, workers, 0))
+    torch.testing.assert_close(task.evaluate(rows), expected.evaluate(rows))
+    torch.testing.assert_close(*(gossip.Oracle(each)(rows[:1], x[None], y[None]) for each in (model, plain)))
+    assert task.gradient(1e4 * rows, workers, 0)[0].isfinite().all()
     assert not caplog.text
+
+
+@pytest.mark.parametrize("names", [list("abcde"), list(range(5))])
+@pytest.mark.parametrize("wrap", [lambda table: table, lambda table: (table,), lambda table: {"input": table}])
+def test_columns_of_the_test_set_are_matched_by_name(names, wrap):
+    table = pytest.importorskip("pandas").DataFrame(X.numpy(), columns=names)
+    model = seeded(0, nn.Linear, 5, 10)
+    task = own.of(model, (wrap(table), Y), (wrap(table[names[::-1]]), Y), 4)
+    assert task.evaluate(task.initial()[None])["loss"].item() == pytest.approx(F.cross_entropy(model(X), Y).item())
+    assert get_traits(task) == ["test_columns"]
+
+
+def test_columns_that_match_neither_by_name_nor_by_position_are_refused():
+    tables = [pytest.importorskip("pandas").DataFrame(X.numpy(), columns=list(names)) for names in ("abcde", "bacdx")]
+    with pytest.raises(ValueError, match="columns of test.*do not match"):
+        own.of(nn.Linear(5, 10), *((table, Y) for table in tables), 4)
+
+
+@pytest.mark.integration
+def test_runs_from_before_a_mend_of_their_inputs_keep_their_own_row(tmp_path, monkeypatch):
+    def signed(outputs, targets):
+        return F.softplus(-targets * outputs[:, 0]).mean()
+
+    options = SMALL | {"loss": signed, "attack": "label_flip"}
+    for name, y, rows in [("signs", 2 * BINARY - 1, 2), ("bits", BINARY, 1)]:
+        run = partial(experiments.run, nn.Linear(5, 1), (X, y), (X, y), folder=tmp_path / name, **options)
+        with monkeypatch.context() as former:
+            former.setattr("experiments.record.provenance.identity.REVISION", 15)
+            former.setattr("experiments.jobs.recording.get_traits", lambda task: [])
+            run(seed=0)
+        run(seed=1)
+        assert len(experiments.compare(tmp_path / name, figure=False).rows) == rows
 
 
 @pytest.mark.integration

@@ -156,7 +156,7 @@ def read_samples(task):
     [
         (",", "utf-8", "text,label\n", {}),
         ("\t", "utf-8", "text\tlabel\n", {}),
-        (";", "cp1252", "Our reviews\n\ntext;label\n", {}),
+        (";", "cp1252", "Our reviews\n\ntext;label\n", {"encoding": "cp1252"}),
         (",", "utf-16", "Text,LABEL\n", {}),
         (",", "utf-8", "", {"target": 1}),
         ("|", "cp850", "", {"target": 1, "input": 0, "header": False, "separator": "bar", "encoding": "cp850"}),
@@ -169,6 +169,19 @@ def test_local_csv_supports_various_separators_encodings_and_headers(
     (tmp_path / "a.csv").write_text(first + lines, encoding)
     task = hf.hf("csv", 2, model=BERT, data_files=str(tmp_path / "a.csv"), **options)
     assert read_samples(task) == sorted(REVIEWS)
+
+
+@pytest.mark.parametrize(("encoding", "stated"), [("utf-8", None), ("utf-16", None), ("cp1251", "cp1251")])
+def test_a_pattern_of_files_holds_out_the_test_file(datasets, tmp_path, encoding, stated):
+    for name, letter in [("train", "a"), ("test", "я")]:
+        (tmp_path / f"{name}.txt").write_text(f"{letter * 9}\n" * 20, encoding)
+    load = partial(hf.hf, "text", 2, data_files=f"{tmp_path}/*.txt", context=4)
+    task = load(encoding=stated)
+    tokens = [set(y.unique().tolist()) for y in (task.targets, task.test_targets)]
+    assert (len(tokens[0] - tokens[1]), len(tokens[1] - tokens[0])) == (1, 2)  # the bytes of each letter
+    if stated:
+        with pytest.raises(ValueError, match="task.encoding="):
+            load()
 
 
 def test_plain_tables_keep_their_texts_exactly(datasets, tmp_path):

@@ -1,5 +1,7 @@
 """Images that a run reads otherwise than they are meant get a caveat, and all others get none."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -9,6 +11,7 @@ from experiments.data import models
 from experiments.data.supervised.samples import Samples
 from experiments.data.tasks import own
 from experiments.data.tasks.images import images
+from experiments.record.provenance.data_traits import get_traits
 from gossip.utils.once import forget_warnings
 
 Y = torch.arange(8) % 2
@@ -20,18 +23,24 @@ def fresh_warnings():
 
 
 @pytest.mark.parametrize("model", ["cnn", "lenet", "resnet20"])
-@pytest.mark.parametrize(("shape", "cure"), [((8, 8, 3), "permute(0, 3, 1, 2)"), ((4, 8, 8), "mlp"), ((4, 16), "mlp")])
-def test_a_convolutional_model_names_the_shape_that_it_scrambles(model, shape, cure, caplog):
+def test_a_convolutional_model_reads_channels_that_come_last(model):
+    first = torch.rand(8, 3, 8, 8)
+    last = first.movedim(1, -1).contiguous()
+    tasks = [own.of(model, (x, Y), (x, Y), 2) for x in (first, last)]
+    x = tasks[0].initial().expand(2, -1)
+    torch.testing.assert_close(*(task.gradient(x, torch.arange(2), 0) for task in tasks), atol=1e-4, rtol=1e-3)
+    torch.testing.assert_close(tasks[0].oracle.model(first), tasks[1].oracle.model(last))
+    assert [get_traits(task) for task in tasks] == [[], ["channels_last"]]
+
+
+@pytest.mark.parametrize(
+    ("model", "shape", "cure"),
+    [("cnn", (4, 8, 8), "mlp"), ("cnn", (4, 16), "mlp"), (models.cnn(192, 2), (8, 8, 3), "permute")],
+)
+def test_a_model_that_would_scramble_its_images_is_refused(model, shape, cure):
     data = torch.rand(8, *shape), Y
-    own.of(model, data, data, 2)
-    assert f"{shape} as (channels, height, width)" in caplog.text
-    assert cure in caplog.text
-
-
-def test_a_built_in_model_that_is_given_as_an_object_is_checked_too(caplog):
-    data = torch.rand(8, 8, 8, 3), Y
-    own.of(models.cnn(192, 2), data, data, 2)
-    assert "scrambles" in caplog.text
+    with pytest.raises(ValueError, match=f"scrambles.*{cure}"):
+        own.of(model, data, data, 2)
 
 
 @pytest.mark.parametrize("shape", [(64,), (192,), (8, 8), (1, 8, 8), (8, 8, 1), (3, 8, 8), (3, 64)])
@@ -43,10 +52,10 @@ def test_shapes_that_keep_their_pixels_get_no_caveat(shape, caplog):
 
 @pytest.mark.parametrize("option", ["standardise", "augment", None])
 @pytest.mark.parametrize(("shape", "is_last"), [((8, 8, 3), True), ((8, 8, 1), True), ((3, 8, 8), False)])
-def test_preprocessing_names_channels_that_come_last(option, shape, is_last, caplog):
+def test_preprocessing_refuses_channels_that_come_last(option, shape, is_last):
     data = torch.rand(8, *shape), Y
-    Samples(data, data, 2).task(2, **({option: True} if option else {}))
-    assert ("channels last" in caplog.text) == (is_last and option is not None)
+    with pytest.raises(ValueError, match="channels last") if is_last and option else nullcontext():
+        Samples(data, data, 2).task(2, **({option: True} if option else {}))
 
 
 def read_folders(root, folders, pixels=np.zeros((4, 4), np.uint8)):  # noqa: B008

@@ -10,6 +10,7 @@ import torch
 from experiments.data.models.transformer import GPT
 from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks import movielens, shakespeare, text
+from experiments.record.provenance.data_traits import get_traits
 from experiments.runners.building import build
 from tests.support import configs
 
@@ -82,6 +83,22 @@ def test_every_character_is_a_target_once_and_the_end_is_tested(tmp_path):
     assert sum(p.numel() for p in GPT(64, 70).parameters()) == pytest.approx(2e5, rel=0.1)
 
 
+@pytest.mark.parametrize("names", ["train.txt valid.txt test.txt", "train/0.txt test/0.txt", "news.txt news_test.txt"])
+def test_files_named_val_or_test_are_the_test_set(tmp_path, names):
+    for name, letter in zip(names.split(), "abc"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(letter * 81)
+    task = text.text(str(tmp_path), n=2, context=8)
+    assert (task.targets.flatten().tolist(), task.test_targets.flatten().tolist()) == ([0] * 80, [1] * 80)
+    assert "test_files" in get_traits(task)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "cp1251"])
+def test_text_has_the_encoding_that_its_mark_or_the_option_names(tmp_path, encoding):
+    (tmp_path / "a.txt").write_text("Привет\n", encoding, newline="\r\n")
+    assert text.read(tmp_path / "a.txt", None if "utf" in encoding else encoding) == "Привет\n"
+
+
 def test_shakespeare_partition_keeps_each_role_on_one_worker(tmp_path, monkeypatch):
     for title in ("Ham", "Egg"):
         play = PLAY.format(title=title, ann="I  \n" * 40 * len(title), bob=f"{title}! " * 50)
@@ -103,7 +120,8 @@ def test_shakespeare_partition_keeps_each_role_on_one_worker(tmp_path, monkeypat
 
 def test_invalid_text_files_and_options_raise_descriptive_errors(tmp_path):
     for name, content, words in [
-        ("latin", "é".encode("latin-1") * 900, r"latin is not UTF-8 text \(byte 0 is 0xe9\).*Convert or remove"),
+        ("latin", "é".encode("latin-1") * 900, "latin cannot be decoded.*0xe9.*task.encoding="),
+        ("wide", "Я так".encode("utf-16-le") * 900, "wide cannot be decoded.*byte 0.*task.encoding="),
         ("short", b"to be", "5 characters in 1 texts give 0 samples of task.context=64.*longer texts"),
         ("empty", b"", "0 characters in 1 texts give 0 samples"),
     ]:
@@ -165,9 +183,8 @@ def test_movielens_accepts_a_test_file_and_rejects_malformed_files(ratings):
             movielens.movielens(str(other), n=2)
 
 
-def test_text_folder_reads_compressed_files_and_warns_about_a_test_split(tmp_path):
+def test_text_folder_reads_compressed_files(tmp_path):
     (tmp_path / "train.txt.gz").write_bytes(gzip.compress(b"abc" * 99))
     (tmp_path / "test.txt").write_text("abd" * 99)
-    with pytest.warns(UserWarning, match=r"trains on .*test\.txt"):
-        task = text.text(str(tmp_path), n=2, context=4)
-    assert "594 characters in 2 texts, 4 distinct characters" in task.about
+    task = text.text(str(tmp_path), n=2, context=4)
+    assert "test.txt): 297 characters in 1 texts, 4 distinct characters" in task.about

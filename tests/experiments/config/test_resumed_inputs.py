@@ -1,0 +1,50 @@
+"""A resumed run gets the data that it had, or is refused."""
+
+from functools import partial
+
+import networkx as nx
+import pytest
+import torch
+
+import experiments
+from experiments.data.pyg import node_partition
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.mark.parametrize("has_digest", [True, False])
+def test_split_that_a_library_computes_differently_is_refused(tmp_path, monkeypatch, has_digest):
+    options = {"task": "karate", "task.split_by": "louvain", "n": 2, "checkpoint_every": 2, "progress": False}
+    run = partial(experiments.run, folder=tmp_path, **options)
+    with monkeypatch.context() as former:
+        if not has_digest:
+            former.setattr("experiments.jobs.recording.digest_partition", lambda task: None)
+        half = run(rounds=2).folder
+    assert run(rounds=4, resume=half)["round"] == 4
+    monkeypatch.setattr(node_partition, "_split_by_edges", node_partition._split_by_edges.__wrapped__)  # no cache
+    monkeypatch.setattr(nx.community, "louvain_communities", lambda g, **_: [set(list(g)[k::4]) for k in range(4)])
+    with pytest.raises(ValueError, match="partition has changed.*resume_average=true"):
+        run(rounds=4, resume=half)
+    with pytest.warns(UserWarning, match="average model"):
+        assert run(rounds=4, resume=half, resume_average=True)["round"] == 4
+
+
+def test_run_that_read_windows_1252_unasked_resumes(tmp_path, monkeypatch):
+    rows = "".join(f"{k % 7},{'éa'[k % 2]}\n" for k in range(40))
+    (tmp_path / "a.csv").write_text(f"x,y\n{rows}", "cp1252")
+    options = {"task": "csv", "task.path": str(tmp_path / "a.csv"), "task.target": "y", "checkpoint_every": 2}
+    run = partial(experiments.run, n=2, folder=tmp_path / "runs", progress=False, **options)
+    with pytest.raises(ValueError, match="task.encoding="):
+        run(rounds=2)
+    with monkeypatch.context() as former:
+        former.setattr("graphs.delimited.decoding.choose_encoding", lambda *_: "cp1252")
+        whole, half = run(rounds=4), run(rounds=2)
+    assert torch.equal(run(rounds=4, resume=half.folder).models, whole.models)
+
+
+def test_cut_checkpoint_names_the_previous_one(tmp_path):
+    run = partial(experiments.run, task="quadratic", n=2, checkpoint_every=1, folder=tmp_path, progress=False)
+    folder = run(rounds=2).folder
+    (folder / "checkpoint.pt").write_bytes((folder / "checkpoint.pt").read_bytes()[:100])
+    with pytest.raises(ValueError, match="Copy the previous one, checkpoint.1.pt"):
+        run(rounds=4, resume=folder)
