@@ -134,16 +134,6 @@ def read_labels(sheet: Sheet, columns: dict[str, int]) -> tuple[list[str], list[
     for k, label in enumerate(labels):
         if ids[k] is None and (label in notation.BLANK or (numbered and notation.is_missing(label))):
             raise ValueError(f"{sheet.where(k // 2)} is missing a source or target. Complete or remove the line.")
-    if numbered:
-        return labels, ids
-    spellings: dict[str, str] = {}
-    for label in dict.fromkeys(labels):
-        if len(label) > 2 and (first := spellings.setdefault(label.casefold().rstrip("."), label)) != label:
-            sheet.warn(
-                f"line {sheet.lines[labels.index(label) // 2]}",
-                f"{first!r:.40} and {label!r:.40} are read as two workers.",
-            )
-            break
     return labels, ids
 
 

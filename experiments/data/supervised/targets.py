@@ -95,16 +95,6 @@ def check_split(partition: Partition, first: Any, float_classes: int) -> Iterato
         yield Caveat(text, "the partition merged whole float targets into deciles")
 
 
-def check_default_regression(first: Tensor, float_classes: int) -> Iterator[Caveat]:
-    """Check targets that have got the squared error only because they are floats."""
-    if float_classes and first.shape[1:].numel() == 1:
-        text = (
-            f"The targets are floats, so the run is a regression, but they have only {float_classes} whole values. If they "
-            "are classes, pass integers: y.long(). To confirm the regression, give a loss."
-        )
-        yield Caveat(text, "float targets that look like classes were fitted as values")
-
-
 def match_columns(train: Any, test: Any) -> Any:
     """Return `test` with the columns of each DataFrame in the order of that in `train`, or `test` itself if they are.
 

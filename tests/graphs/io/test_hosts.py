@@ -54,7 +54,6 @@ def test_the_topology_orders_and_selects_hosts_in_any_spelling(read_named, spell
     assert "position" not in caplog.text
 
 
-@pytest.mark.filterwarnings("ignore:.*read as two workers")
 def test_similar_names_of_different_hosts_stay_apart(read_named):
     labels = ["Rome", "ROME", "gpu1-11", "Riga", "Cork"]
     np.testing.assert_allclose(read_named(labels, names=labels[::-1]), MS[::-1, ::-1])
