@@ -136,6 +136,11 @@ def _get_part(config: Config, key: str) -> Config:
     return part if isinstance(part, Mapping) else {}
 
 
+def _is_live_loop(config: Config) -> bool:
+    """Return whether a `Recorder` has recorded a live run, whose config does not say what its loop was like."""
+    return _get_part(config, "clock") == {"kind": "live"} and "launch" not in config
+
+
 def _is_fedavg(config: Config) -> bool:
     """Return whether the algorithm is FedAvg, or has FedAvg's options, as a subclass does."""
     algorithm = _get_part(config, "algorithm")
@@ -500,6 +505,7 @@ CORRECTIONS = (
     Correction(16, "training on files named val or test", lambda c: True, trait=TEST_FILES),
     Correction(16, "flipped labels that do not count from 0", _may_flip_labels, trait=OTHER_CLASSES),
     Correction(16, "defaults in GraphML files", _reads_graphml),
+    Correction(16, "the lead of a live worker in a plain loop", _is_live_loop),
 )
 
 
