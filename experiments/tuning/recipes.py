@@ -21,6 +21,7 @@ from experiments.record.records import read_sweep_definition
 from experiments.tuning.halving import Trial, words
 
 FIGURE = "tuned.png"
+HELD_OUT = "++validation=0.1"  # what a search adds for its trials alone, in a spelling that tells it from the user's
 _LONGEST_NAME = 120  # characters
 
 
@@ -47,7 +48,7 @@ class Recipes:
 
         The search path is made relative, so that the file also works in a copy of the project.
         """
-        options = [_make_relative(option) for option in best.method if option != "track=off"]
+        options = [_make_relative(option) for option in best.method if option not in ("track=off", HELD_OUT)]
         options += words(best.point)
         method = self._find_method(options)
         path = self.folder / f"{_name_file(name)}.yaml"

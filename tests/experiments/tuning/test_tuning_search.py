@@ -161,7 +161,7 @@ def test_invalid_point_is_skipped_and_reported(tmp_path):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ([], "chosen on the test set, which makes the result optimistic. validation=0.1"),
+        (["validation=0"], "chosen on the test set, which makes the result optimistic. validation=0.1"),
         (
             ["validation=0.1", "metric=eval/average/loss"],
             "chosen on the test set, which makes the result optimistic. Leave out",
@@ -223,3 +223,14 @@ def test_a_later_search_has_the_length_of_the_edited_config(tmp_path):
         tuner = Tuner(tmp_path / f"{rounds}.jsonl", DISTANCE, plan_trial=plan_trial)
         (trial,) = search(tuner, [*QUADRATIC, f"recipe={file}"], {"optimizer.lr": [0.02]}, 1)
         assert trial.rounds == rounds
+
+
+@pytest.mark.parametrize(("first", "metric"), [([], "val_accuracy"), (["validation=0"], "accuracy")])
+def test_a_search_spares_the_test_set_by_default_and_goes_on_as_it_began(first, metric, tmp_path):
+    words = ["over={optimizer.lr: [0.1]}", "rounds=1", *DIGITS]
+    printed, trials = run_tune(tmp_path, *words, *first)
+    assert f"eval/average/{metric}" in (tmp_path / "trials.jsonl").read_text()
+    assert ("chosen on the test set" in printed) == bool(first)
+    assert ("validation=0\n" in (tmp_path / "all.yaml").read_text()) == bool(first)
+    assert "validation=0.1" not in (tmp_path / "all.yaml").read_text()
+    assert run_tune(tmp_path, *words)[1] == trials

@@ -110,7 +110,7 @@ def test_sweeper_and_progress_rank_personalized_runs_by_local_validation(tmp_pat
     [
         ("algorithm=dpsgd,private_heads validation=0.1 worker_tests=0.2", "mean/val_local_", "mean/local_", None),
         ("validation=0.1", "mean/val_local_", "mean/", "worker_tests=0.2"),
-        ("worker_tests=0.2", "mean/local_", "mean/local_", "chosen on the test set"),
+        ("validation=0 worker_tests=0.2", "mean/local_", "mean/local_", "chosen on the test set"),
         (f"worker_tests=0.2 metric={AVERAGE}", "average/", "average/", "none of its workers uses"),
     ],
 )
