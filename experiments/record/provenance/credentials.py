@@ -59,11 +59,22 @@ def hide_in_text(text: str, config: Any) -> str:
     return text
 
 
+def refuse_unset(stored: Any, options: Mapping[str, Any]) -> None:
+    """Raise ValueError if a stored config had a credential that is None among these dotted `options`."""
+    for key, _ in _find(stored):
+        if options.get(key, "") is None:
+            raise ValueError(_ask_for(key))
+
+
+def _ask_for(key: str) -> str:
+    return f"{key} is a credential, so its value is not taken from a stored run. Pass it again, as {key}=…"
+
+
 def refuse_hidden(config: Any) -> None:
     """Raise ValueError if a config that is to be built has a `MASK`, as a stored one does."""
     for key, value in _find(config):
         if value == MASK:
-            raise ValueError(f"{key} is a credential, so its value was not stored. Pass it again, as {key}=…")
+            raise ValueError(_ask_for(key))
 
 
 def hide_in_overrides(overrides: Iterable[str]) -> list[str]:

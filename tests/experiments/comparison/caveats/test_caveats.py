@@ -85,6 +85,9 @@ def test_unequal_gradient_counts_are_a_caveat_of_times_only(tmp_path, x, setting
     notes = list_notes(tmp_path, "gradients", x=x, by="algorithm")
     assert len(notes) == bool(ending)
     assert all(note.startswith("Three: a step computes 3 gradients") and note.endswith(ending) for note in notes)
+    columns = compare(tmp_path, x=x, by="algorithm", figure=False).rows[0]._columns
+    is_unranked = any("no simulated time" in column.reason for column in columns.values())
+    assert is_unranked == ("all_gradients=true" in (ending or ""))
 
 
 def test_unequal_searches_are_named_and_a_tuned_batch_size_is_judged(tmp_path):

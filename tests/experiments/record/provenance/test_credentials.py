@@ -7,8 +7,11 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
 
 import experiments
+import gossip
+import graphs
 from experiments import compare as compare_command
 from experiments import export, tune
 from experiments.record import records, writing
@@ -16,6 +19,7 @@ from experiments.record.provenance import credentials
 from experiments.record.tracking.wandb_service import make_settings
 from tests.support.command import here  # noqa: F401
 from tests.support.configs import config
+from tests.support.single_worker import alone  # noqa: F401
 
 TOKEN = "hf_madeUpForThisTest0123"
 TASK = """
@@ -87,9 +91,10 @@ def test_a_resume_and_an_export_read_it_again_or_name_it(project, here, capsys):
     here(*SMALL, "task.token=renewed", "rounds=4", "resume=a", "hydra.run.dir=b")
     assert records.read("b").complete
     assert not any("other settings" in note.text for note in records.read("b").notes)
-    with pytest.raises(SystemExit):
-        here(*SMALL, "task.token='***'", "rounds=4", "resume=a", "hydra.run.dir=c")
-    assert "task.token is a credential" in capsys.readouterr().err
+    for missing in ([], ["task.token='***'"]):
+        with pytest.raises(SystemExit):
+            here(*SMALL, *missing, "rounds=4", "resume=a")
+        assert "task.token is a credential" in capsys.readouterr().err
     assert export.main(["a", "out=model.pt"]) == 0
     assert find_leaks() == []
 
@@ -108,6 +113,19 @@ def test_a_search_and_a_run_from_python_store_none(project):
     assert tune.main(options, print) == 0
     options = {"task": "mine.py:make", "task.token": TOKEN, "recipe": "choco_topk", "track": "off"}
     assert experiments.run(n=2, rounds=2, checkpoint_every=2, progress=False, **options).status == "done"
+    assert find_leaks() == []
+
+
+@pytest.mark.integration
+def test_a_recorder_stores_none(project, alone):  # noqa: F811
+    optimizer = gossip.wrap(
+        torch.optim.SGD([torch.zeros(1, requires_grad=True)]), gossip.DPSGD(), graphs.complete(1), transport=alone
+    )
+    with experiments.Recorder(
+        optimizer, "loop", api_key=TOKEN, args={"hf_token": TOKEN, "tokenizer": "gpt2"}
+    ) as record:
+        record.log(loss=1.0)
+    assert records.read("loop").config["args"] == {"hf_token": "***", "tokenizer": "gpt2"}
     assert find_leaks() == []
 
 
