@@ -85,7 +85,6 @@ class LiveManager(Manager):
         self.reads_progress = False
         self._max_lead = options["max_lead"]
         self._dropped = 0  # gradients after `final_step`
-        self._refuses_steps = False
         self._error_in_average: int | None = None  # the id of the last exception that left `average_model`
         self._written_at: int | None = None  # the step count at the last accepted write
         # From a meeting until the next step or loop: the sketch of a write to an outdated z, or an empty one.
@@ -182,13 +181,7 @@ class LiveManager(Manager):
                 "step() was called after finish(), which has ended the exchanges of this live run. Further steps would stay "
                 "local. Build a new optimizer over the parameters and wrap it."
             )
-        if self._refuses_steps:
-            self.refuse_inside_average("step()")
-        elif self.is_inside_average:  # that of an integration
-            self.row.warn_once(
-                "step() was called inside average_model(). It updates this worker's own weights, and the model shows those "
-                "for the rest of the block. Leave the block first."
-            )
+        self.refuse_inside_average("step()")
         self._warn_of_unguarded_write()
         evaluated = self._begin_step(closure)  # without the lock, so that neighbours get answers during the closure
         self._forget_pause()
@@ -475,17 +468,14 @@ class LiveManager(Manager):
                 self.refresh_model()
 
     @contextlib.contextmanager
-    def show_average_without_steps(self, batches: Iterable[Any] | None, forward: Forward | None) -> Iterator[None]:
-        """Like `show_average`, but a step inside the context is an error, as in lockstep."""
+    def show_average_to_loop(self, batches: Iterable[Any] | None, forward: Forward | None) -> Iterator[None]:
+        """Like `show_average`, but note an error that leaves the context, as `finish` then waits less."""
         with self.show_average(batches, forward):
-            self._refuses_steps = True
             try:
                 yield
             except Exception as error:
                 self._error_in_average = id(error)
                 raise
-            finally:
-                self._refuses_steps = False
 
     @contextlib.contextmanager
     def show_final_average(self, batches: Iterable[Any] | None, forward: Forward | None) -> Iterator[None]:

@@ -204,15 +204,14 @@ def test_averages_checkpoints_and_exports_hold_every_step(method, tmp_path):
 
 def _steps_inside_average(transport, method, path):
     worker = Worker(transport)
-    with warnings_with("inside average_model") as warned, at_average(worker.optimizer):
+    with at_average(worker.optimizer), pytest.raises(RuntimeError, match="inside average_model"):
         worker.step()
-    assert len(warned) == 1
     worker.step()
     worker.optimizer.finish()
-    assert worker.counts.tolist() == pytest.approx([2] * SIZE)
+    assert worker.counts.tolist() == pytest.approx([1] * SIZE)
 
 
-def test_live_step_inside_the_average_of_an_integration_warns_and_counts(tmp_path):
+def test_live_step_inside_the_average_of_an_integration_is_refused(tmp_path):
     run_checks([_steps_inside_average], "adpsgd", tmp_path)
 
 
