@@ -6,8 +6,8 @@ from typing import Any
 
 from experiments._migrations.added_options import is_inherited_default
 from experiments.comparison.selection import labels
-from experiments.comparison.selection.other_pythons import merge_pythons
 from experiments.comparison.selection.versions import with_options
+from experiments.record.provenance.bytecode import ADDED_MEMBERS
 from experiments.record.provenance.settings import (
     CALLED,
     CHANGED_VALUES,
@@ -27,17 +27,17 @@ _OF_NODES = re.compile(r"model\.(views|whole|partition|layout|topology|between|s
 def upgrade_objects(runs: list[Run]) -> list[Run]:
     """Return the runs as today's release would have described their objects, as far as the newer ones among them tell."""
     runs = _upgrade_values([_skip_step_wrappers(run) for run in _add_inherited_options(_merge_codes(runs))])
-    return merge_pythons(list(map(_drop_added_members, runs)))
+    return list(map(_drop_added_members, runs))
 
 
 def _drop_added_members(run: Run) -> Run:
-    """Leave out what Python adds to a class for its annotations and for `copy.replace`. With `n_jobs`, a class lacks both."""
+    """Leave out the `ADDED_MEMBERS` of classes, which records before format 20 list."""
     if not (values := run.header.get(HIDDEN_VALUES)):
         return run
     kept = {
         path: value
         for path, value in values.items()
-        if not re.search(r"\.__(annotate|annotate_func|replace)__\b", path)
+        if set(ADDED_MEMBERS).isdisjoint(path.removesuffix(CALLED).split("."))
     }
     return replace(run, header=run.header | {HIDDEN_VALUES: kept})
 

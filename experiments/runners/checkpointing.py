@@ -9,6 +9,7 @@ from torch import Tensor
 from experiments.data.export.preprocessing import describe_inputs
 from experiments.data.models.serialization import describe_library_model
 from experiments.data.protocols import HasOracle, Task, layout_of, model_of, supports
+from experiments.record.provenance.bytecode import PYTHON
 from experiments.record.provenance.settings import extract_identity
 from experiments.run_config import RunConfig
 from experiments.runners.data_progress import saved_stages
@@ -89,6 +90,7 @@ def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
         library_fields["inputs"] = describe_inputs(setup.task, config["task"])
     fields = {
         "run": extract_identity(config),
+        "python": PYTHON,  # whose bytecode that identity may hash
         "layout": _describe_layout(setup.task),
         "attackers": attackers,
         "personalized": setup.algorithm.personalizes,

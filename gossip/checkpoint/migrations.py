@@ -72,7 +72,8 @@ runs with faults, and `gossip_ledger` to a wrapped worker. Without it, the meter
 also have `missed_steps` once a worker has been absent, and their timeline has `paused` while an idle worker is paused.
 
 Version 20 names the classes in `run` by the modules of 0.21.0. It added `optimizer_defaults` to a wrapped worker: the numbers
-that its optimizer was built with.
+that its optimizer was built with. A run has `python`, the version on which the hashes in `run` depend. Among the extras, a
+`frozendict` is a tagged tuple.
 
 The note of `rotation.py` has its own version. Version 2 added that field and `inode`, which is unknown in version 1.
 """
