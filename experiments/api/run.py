@@ -39,6 +39,7 @@ from experiments.api.result import Result
 from experiments.config import code_version, epochs, task_loss
 from experiments.config.cli.command_line import find_cause
 from experiments.config.options import compose_cached
+from experiments.config.recipe_rate import refuse_foreign_rate
 from experiments.config.resolving import resolve_config
 from experiments.config.resume import resuming
 from experiments.config.sweeps import wandb_sweeps
@@ -508,6 +509,7 @@ def _compose_run_config(options: Mapping[str, Any], objects: dict[str, Any], nod
     """Compose and resolve the config of `gossip-sgd train` with `options` as overrides."""
     overrides = [format_option(key, value) for key, value in options.items()]
     config = resolve_config(with_nodes(compose_cached(tuple(overrides)), nodes), list(options), objects)
+    refuse_foreign_rate(config, list(options))
     if config["launch"]["kind"] != "here":
         raise ValueError(
             "experiments.run supports only launch=here, because other processes cannot access a notebook's objects. Use "

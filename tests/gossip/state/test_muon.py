@@ -156,9 +156,9 @@ def test_note_reports_inherited_lr_factor_and_effective_rates(tmp_path):
     (note,) = notes(f"recipe=muloco {rates}")
     assert "optimizer.lr=2 is inherited from recipe=muloco" in note
     assert "The matrices get 0.08 and the other parameters 0.032" in note
-    assert notes("recipe=choco_sign optimizer=muon_batched")
+    assert not notes("recipe=choco_sign optimizer=muon_batched")
     assert not notes(f"recipe=muloco {rates} optimizer.lr=2") + notes(rates) + notes("recipe=muloco")
 
-    words = [*RUN.split(), "rounds=1", "recipe=choco_sign"]
+    words = [*RUN.split(), "rounds=1", "recipe=muloco", "local_steps=1"]
     train.run(make_config(words), tmp_path, overrides=words)
     assert "inherited" in records.read(tmp_path).header["note"]  # which a sweep prints
