@@ -1,10 +1,9 @@
 """`Problem`: a task that is given by one worker's loss as a formula."""
 
 import copy
-import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from numbers import Real
 from types import MethodType
 from typing import Any
@@ -17,19 +16,11 @@ from gossip.algorithm import Algorithm
 from gossip.problem.arguments import as_counts, as_starts, as_vector, check_metrics
 from gossip.problem.formulas import USE_SAMPLES, Formula, Formulas, Indices, as_result
 from gossip.problem.objective import Objective
-from gossip.utils.caveat import Caveat
-from gossip.utils.once import warn_once
 from gossip.utils.recording import is_recording
 from graphs import Incompatible
 from graphs.numbers import whole
 
-log = logging.getLogger("gossip")
 _WATCHED_STEPS = 3  # in which the global generators are compared
-_DRAWS = Caveat(
-    "The problem's loss or gradient draws random numbers from a global generator. They do not follow the run's seed, and they "
-    f"may enter the metrics too. {USE_SAMPLES}",
-    "the loss draws random numbers that do not follow the seed",
-)
 
 
 class _DrawWatch:
@@ -73,9 +64,9 @@ class Problem:
         batch: the length of j in a step, or None for all samples. The indices are drawn uniformly with replacement, so `batch=m`
             is not the full gradient. They depend only on the run's seed, the worker and the step.
 
-    `loss` and `gradient` must not draw random numbers: use `samples` or `noise`. Draws from a global generator get a warning.
-    Those from a generator of your own get none, but one seed then gives different results. In a `Method`, all calls of `run.grad`
-    in a step share one batch, and so do `start` and the first step.
+    `loss` and `gradient` must not draw random numbers: use `samples` or `noise`. Draws from a global generator are refused.
+    Those from a generator of your own go unnoticed, but one seed then gives different results. In a `Method`, all calls of
+    `run.grad` in a step share one batch, and so do `start` and the first step.
 
     `experiments.run` records `loss` f(x) and `gradient_norm` ‖∇f(x)‖ without noise, and your `metrics`. With `optimum`, it also
     records `distance` ‖x − x*‖ and `suboptimality` f(x) − f(x*). The optimizer's weight decay and a method's `l1` count in
@@ -170,8 +161,8 @@ class Problem:
                 "This Problem has no loss, so run.grad, run.loss and the built-in methods need loss= or gradient=."
             )
         is_watched = not is_recording() and self._draw_watch.is_due()
-        with _warning_of_draws(self, x.device) if is_watched else nullcontext():
-            g, losses = self._differentiate_batches(x, torch.as_tensor(workers), step)
+        differentiate = partial(self._differentiate_batches, x, torch.as_tensor(workers), step)
+        g, losses = _refusing_draws(differentiate, x.device) if is_watched else differentiate()
         if self._noise:
             noise = rng.normal(rng.key(self._seed, "noise", workers, step), g.shape[1], g.dtype)
             g = g.add(noise.to(g.device), alpha=self._noise)
@@ -257,15 +248,22 @@ class Problem:
         return self._make_formulas().differentiate(x, workers, self._select_samples(workers, step))
 
 
-@contextmanager
-def _warning_of_draws(problem: Problem, device: torch.device) -> Iterator[None]:
+def _refusing_draws(differentiate: Callable[[], tuple[Tensor, Tensor]], device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return the function's result. Raise `ValueError` if that depends on a global generator."""
+
     def read_generators() -> tuple[Any, ...]:
         return rng.host_generators(), [state.numpy().tobytes() for state in rng.get_torch_state(device)]
 
     before = read_generators()
-    yield
-    if read_generators() != before:
-        warn_once(log, _DRAWS, about=problem)
+    result = differentiate()
+    is_same = partial(torch.allclose, rtol=0, atol=0, equal_nan=True)
+    # Another thread, or a set-up in the first call, may have drawn.
+    if read_generators() != before and not all(map(is_same, result, differentiate())):
+        raise ValueError(
+            "The problem's loss or gradient draws random numbers from a global generator. They would not follow the run's seed, "
+            f"and would enter the metrics too. {USE_SAMPLES}"
+        )
+    return result
 
 
 def get_worker_starts(task: Any, algorithm: Algorithm | None = None) -> Tensor | None:

@@ -274,11 +274,18 @@ def test_a_mistake_gets_an_error_that_names_it(changes, message):
 
 @pytest.mark.parametrize(
     "draw",
-    [lambda: int(torch.randint(M, ())), lambda: np.random.randint(M), lambda: random.randrange(M), None],  # noqa: NPY002
+    [lambda: int(torch.randint(M, ())), lambda: np.random.randint(M), lambda: random.randrange(M)],  # noqa: NPY002
 )
-def test_a_draw_from_a_global_generator_gets_one_warning(draw, caplog):
+def test_a_draw_from_a_global_generator_is_refused(draw):
     def drawing(x, i):
-        return losses(x, i, draw() if draw else 0)
+        return losses(x, i, draw())
 
-    finish(Problem(drawing, N, STARTS))
-    assert caplog.text.count("pass samples=") == (draw is not None)
+    with pytest.raises(ValueError, match="global generator.*pass samples="):
+        finish(Problem(drawing, N, STARTS))
+
+
+def test_a_draw_without_effect_is_accepted():
+    unused, plain = (
+        Problem(lambda x, i, draw=draw: losses(x, i, 0 * draw(M)), N, STARTS) for draw in (random.randrange, int)
+    )
+    assert finish(unused).equal(finish(plain))
