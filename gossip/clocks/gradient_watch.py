@@ -1,4 +1,4 @@
-"""Notices a user's gradient function that takes row i for worker i, or writes to its input. It makes no call of its own."""
+"""Serves a user's gradient function that takes row i for worker i, and notices one that writes to its input."""
 
 import logging
 from collections.abc import Callable
@@ -25,11 +25,6 @@ ROW_RULE = (
     "Rows of x may be missing or permuted, so index the data by `workers`, as in x - b[workers], and sum the workers' "
     "losses"
 )
-IGNORES_WORKERS = Caveat(
-    "The gradient function does not read its argument `workers`, so the result is right only if all workers have the same "
-    f"objective. {ROW_RULE}.",
-    "the gradient ignores `workers`, which is right only if all workers have the same objective",
-)
 CHANGES_INPUT = Caveat(
     "The gradient function has changed its input in place, which may be the workers' models or serve further batches. "
     "Unless you mean that, as in a projection, use out-of-place operations, or x.numpy().copy().",
@@ -52,7 +47,7 @@ class GradientWatch:
         self.is_quiet = False
         self._is_ours = is_defined_in(gradient, *_OURS)
         self._everyone = list(range(n))
-        self._has_watched_workers = False
+        self._reads_workers: bool | None = None  # None until rows first are missing or permuted
         self._calls = 0
 
     def call(self, gradient: TaskGradient, x: Tensor, workers: Tensor, step: int | Tensor, state: State = None) -> Any:
@@ -70,22 +65,29 @@ class GradientWatch:
         return result
 
     def call_unchecked(self, gradient: TaskGradient, x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
-        """Call the function. Warn if it ignores `workers` when rows first are missing or permuted, and explain its errors."""
+        """Call the function, and explain its errors. One that ignores `workers` gets the rows of all workers in their order."""
         if self._is_ours:
             return gradient(x, workers, step)
         try:
-            if self._has_watched_workers or workers.tolist() == self._everyone:
+            if self._reads_workers or workers.tolist() == self._everyone:
                 return gradient(x, workers, step)
-            with _Reads(workers) as reads:
-                result = gradient(x, workers, step)
+            if self._reads_workers is None:
+                reads = _Reads(workers)
+                try:
+                    with reads:
+                        result = gradient(x, workers, step)
+                    if reads.was_read:
+                        return result
+                except Exception:  # as x - b raises for some of the rows
+                    if reads.was_read:
+                        raise
+                finally:
+                    self._reads_workers = reads.was_read
+            return _call_with_all_rows(gradient, x, workers, step, len(self._everyone))
         except Exception as error:
             if isinstance(step, Tensor) or workers.tolist() != self._everyone:
                 _add_hint(error, _describe_call(x, workers, step))
             raise
-        self._has_watched_workers = True
-        if not reads.was_read:
-            self._warn(IGNORES_WORKERS)
-        return result
 
     def _check_input(self, x: Tensor, before: Tensor, models: object, g: Tensor) -> None:
         """Refuse a gradient g that has overwritten the models. Any other write may be meant, as by `Embedding(max_norm=…)`."""
@@ -99,6 +101,17 @@ class GradientWatch:
     def _warn(self, text: str) -> None:
         if not self.is_quiet:
             warn_once(log, text, about=self)
+
+
+def _call_with_all_rows(gradient: TaskGradient, x: Tensor, workers: Tensor, step: int | Tensor, n: int) -> Any:
+    """Call the function with worker i in row i, and return the results of `workers`. The first model stands in for the others."""
+    everyone = torch.arange(n, device=workers.device)
+    rows = torch.zeros_like(everyone).index_copy_(0, workers, everyone[: len(workers)])
+    result = gradient(x[rows], everyone, step[rows] if isinstance(step, Tensor) and step.ndim else step)
+    if not isinstance(result, tuple):
+        return result[workers]
+    g, losses = result[0], torch.as_tensor(result[1])
+    return g[workers], losses[workers] if losses.shape[:1] == (n,) else losses
 
 
 def _sample_columns(x: Tensor) -> Tensor:

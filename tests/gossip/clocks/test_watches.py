@@ -1,4 +1,4 @@
-"""A run speaks once about a gradient that ignores `workers` or a counter without rows, and never about correct code."""
+"""A run serves a gradient that ignores `workers`. It speaks once about a counter without rows, and never about correct code."""
 
 from collections import namedtuple
 from dataclasses import dataclass
@@ -7,13 +7,11 @@ from functools import partial
 import pytest
 import torch
 
-import experiments
 import gossip
 import graphs
-from gossip.clocks.gradient_watch import CHANGES_INPUT, IGNORES_WORKERS
+from gossip.clocks.gradient_watch import CHANGES_INPUT, GradientWatch
 from gossip.testing import check_algorithm
 from tests.support import slow_unless
-from tests.support.replay import make_task
 
 N = 5
 B = torch.arange(2.0 * N).view(N, 2).double()
@@ -37,14 +35,17 @@ def simulate(gradient=indexed, **options):
 
 
 @pytest.mark.parametrize("options", SOME_ROWS)
-def test_ignoring_workers_warns_once_and_keeps_the_bits(options, caplog):
-    simulate(make_task(N, 2), **options)
-    torch.manual_seed(0)
-    expected = simulate(lambda x, workers, _: x + torch.randn_like(B[workers]), **options)
+def test_a_function_that_ignores_workers_gets_all_rows(options, caplog):
+    expected = simulate(**options)
+    assert torch.equal(simulate(lambda x, *_: x - B, **options), expected)
+    assert torch.equal(simulate(Careless(), **options), expected)
+    assert torch.equal(simulate(lambda x, *_: x - 3, **options), simulate(lambda x, w, _: x - 3 + 0 * B[w], **options))
     assert not caplog.messages
-    torch.manual_seed(0)
-    assert torch.equal(simulate(lambda x, *_: x + torch.randn_like(x), **options), expected)
-    assert caplog.messages == [IGNORES_WORKERS]
+
+
+@pytest.mark.integration
+def test_compiled_events_do_not_mix_up_the_rows():
+    torch.testing.assert_close(simulate(Careless(), compile=True, **SOME_ROWS[0]), simulate(**SOME_ROWS[0]))
 
 
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.FedAvg(count=2), gossip.RandomWalk()])
@@ -55,7 +56,7 @@ def test_runs_that_pass_all_rows_do_not_warn(algorithm, caplog):
 
 def test_watch_makes_no_call_of_its_own():
     steps = []
-    simulate(lambda x, workers, step: steps.append(step) or x - 1, faults=gossip.faults.Kill(1, round=2))
+    simulate(lambda x, workers, step: steps.append(step) or x - B[workers], faults=gossip.faults.Kill(1, round=2))
     assert steps == list(range(6))
 
 
@@ -78,16 +79,17 @@ def loss(x, workers, step):
         slow_unless(False, lambda *args: torch.compile(indexed, backend="eager", fullgraph=True)(*args)),
     ],
 )
-def test_each_way_to_read_workers_is_seen(gradient, caplog):
-    assert torch.equal(simulate(gradient, **SOME_ROWS[0]), simulate(**SOME_ROWS[0]))
-    assert IGNORES_WORKERS not in caplog.messages
+def test_each_way_to_read_workers_is_seen(gradient):
+    watch = GradientWatch(gradient, N)
+    assert torch.equal(watch.call(gradient, B[:2], torch.tensor([3, 1]), torch.zeros(2)), B[:2] - B[[3, 1]])
+    assert watch._reads_workers
 
 
 @pytest.mark.parametrize("options", SOME_ROWS)
 def test_error_names_the_rule_and_the_shapes(options):
     note = r"x of shape \(\d, 2\), workers of shape \(\d,\) and step.*index the data by `workers`"
     with pytest.raises((RuntimeError, ValueError), match=note):
-        simulate(lambda x, *_: x - B, **options)
+        simulate(lambda x, workers, _: B[workers] + x - B, **options)
 
 
 class Careless:
@@ -101,14 +103,6 @@ class Careless:
 
     def evaluate(self, x):
         return {"loss": (x - B.mean(0)).square().sum(1)}
-
-
-@pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:.*does not read its argument")
-def test_caveat_reaches_the_table_of_a_sweep(tmp_path):
-    runs = experiments.sweep(Careless(), over={"algorithm": ["dpsgd", "adpsgd"]}, n=N, rounds=6, folder=tmp_path)
-    assert IGNORES_WORKERS.caveat in " ".join(str(experiments.compare(runs)).split())
-    assert "ignores" not in str(experiments.compare(runs[0]))
 
 
 def test_gradient_that_overwrites_the_models_is_refused():
