@@ -429,6 +429,19 @@ def _may_have_measured_attackers_data(config: Config) -> bool:
     return has_attackers and (is_convex or bool(config.get("evaluate_train")))
 
 
+def _may_have_scheduled_exempt_decay(config: Config) -> bool:
+    has_exemptions = not (config.get("decay_biases", True) and config.get("decay_norms", True))
+    scheduler = _get_part(config, "scheduler")
+    return bool(scheduler) and is_user_code(scheduler) and (has_exemptions or _may_step_by_parameter(config))
+
+
+def _may_have_mixed_up_rows(config: Config) -> bool:
+    """Return whether a user's task, which may ignore `workers`, gets only some rows, or gets them in another order."""
+    has_processes = _get_part(config, "launch").get("kind", "here") != "here"
+    has_own_steps = bool(class_of(config.get("clock")) or config.get("interval") or _list_faults(config, "Kill"))
+    return bool(class_of(config.get("task"))) and is_user_code(config["task"]) and (has_processes or has_own_steps)
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
@@ -506,6 +519,9 @@ CORRECTIONS = (
     Correction(16, "flipped labels that do not count from 0", _may_flip_labels, trait=OTHER_CLASSES),
     Correction(16, "defaults in GraphML files", _reads_graphml),
     Correction(16, "the lead of a live worker in a plain loop", _is_live_loop),
+    Correction(16, "parameter groups", _may_step_by_parameter, only_at_start=True, of_optimizer=True),
+    Correction(16, "schedules of the weight decay", _may_have_scheduled_exempt_decay),
+    Correction(16, "gradient functions that ignore workers", _may_have_mixed_up_rows),
 )
 
 

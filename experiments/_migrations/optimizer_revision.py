@@ -2,6 +2,7 @@
 
 0.14.0 began to give each worker its own copy of an optimizer that is not element-wise, and 0.15.0 has corrected that for some.
 0.16.0 also gives each worker a copy of an optimizer whose own kind of weight decay exempts some parameters.
+0.21.0 does so for an optimizer with several parameter groups.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ from experiments._migrations.corrections import OPTIMIZER_REVISION, _may_step_by
 from experiments.record.provenance.effective import class_of
 from experiments.record.provenance.settings import BUILT_OPTIMIZER, dump
 
-_BY_PARAMETER, _CORRECTED, _FOR_DECAY = 9, 10, 11  # the revisions of these releases
+_BY_PARAMETER, _CORRECTED, _FOR_DECAY, _FOR_GROUPS = 9, 10, 11, 16  # the revisions of these releases
 
 
 def describe_optimizer_revision(header: Mapping[str, Any], algorithm: object) -> dict[str, int]:
@@ -24,6 +25,8 @@ def describe_optimizer_revision(header: Mapping[str, Any], algorithm: object) ->
     if not _may_step_by_parameter(config) or is_split or min(header["revisions"]) < _CORRECTED:
         return {}
     factories = list_by_parameter(algorithm)
+    if any(factory.has_groups for factory in factories):
+        return {OPTIMIZER_REVISION: _FOR_GROUPS}
     if any(factory.for_decay for factory in factories):
         return {OPTIMIZER_REVISION: _FOR_DECAY}
     revisions = [_CORRECTED if factory.corrected else _BY_PARAMETER for factory in factories]
@@ -41,6 +44,8 @@ def read_optimizer_revisions(headers: Sequence[Mapping[str, Any]]) -> list[int |
     for i, (header, name) in enumerate(zip(headers, names)):
         if stated[i] == 0 and known[name] == _FOR_DECAY and min(header.get("revisions") or [0]) < _FOR_DECAY:
             stated[i] = _FOR_DECAY  # its release could not know
+        elif known.get(name) == _FOR_GROUPS:
+            stated[i] = _FOR_GROUPS
     return [known.get(name) if revision is None else revision for name, revision in zip(names, stated)]
 
 

@@ -81,7 +81,7 @@ def _count_taken_steps(
     start = torch.zeros(1)
     layout = None
     with keep_generators(), in_trial():
-        steps_by_parameter = step_by_parameter(algorithm, layout_of(task), 1, schedule.n) is not algorithm
+        steps_by_parameter = step_by_parameter(algorithm, layout_of(task), 1, schedule.n, force=True) is not algorithm
     if (
         steps_by_parameter
         or algorithm.get_compressor() is not None
@@ -92,7 +92,7 @@ def _count_taken_steps(
         layout = layout_of(task)
     if steps_by_parameter:
         with keep_generators(), in_trial():
-            algorithm = step_by_parameter(algorithm, layout, len(start), schedule.n)
+            algorithm = step_by_parameter(algorithm, layout, len(start), schedule.n, force=True)
     algorithm = gossip.prepare(algorithm, schedule, len(start), layout)
     x = start.expand(schedule.n, -1).clone()
     run = LockstepRun(_zero_gradient, algorithm, schedule, x, RunOptions(local_steps=local_steps))

@@ -1,54 +1,48 @@
-"""Warns of rates and weight decays that differ from a plain loop's, because a simulation shows a scheduler only one group."""
+"""Lets a scheduler set the options of several parameter groups, although a simulation stores and tabulates only one."""
 
 import contextlib
-import logging
-from collections.abc import Iterable
+from collections.abc import Iterator, MutableMapping
 from typing import Any
 
 from torch import Tensor, nn
 
 from gossip.state.optimizer import OptimizerFactory, adapt_options, advance_scheduler, split_made
-from gossip.state.python_state import is_from_library
-from gossip.utils.caveat import Caveat
-from gossip.utils.once import warn_once
 
-log = logging.getLogger(__name__)
 _STEPS = 16
 
 
-def warn_of_scheduled_decay() -> None:
-    text = (
-        "The scheduler changes weight_decay, which a simulation follows only for an element-wise optimizer without exempt "
-        "parameters. Keep the decay constant, or use one such as AdamW with decay_biases=true and decay_norms=true."
-    )
-    warn_once(log, Caveat(text, "the weight decay did not follow its schedule"))
+class FurtherGroup(MutableMapping[str, Any]):
+    """A parameter group whose options are entries of another one, under keys such as "lr of group 1"."""
+
+    def __init__(self, store: dict[str, Any], number: int) -> None:
+        self._store = store
+        self._suffix = f" of group {number}"
+
+    def __getitem__(self, name: str) -> Any:
+        return [] if name == "params" else self._store[name + self._suffix]
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self._store[name + self._suffix] = value
+
+    def __delitem__(self, name: str) -> None:
+        del self._store[name + self._suffix]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([key.removesuffix(self._suffix) for key in self._store if key.endswith(self._suffix)])
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
-def warn_of_lost_options(factory: OptimizerFactory, like: Tensor, axes: Iterable[int]) -> None:
-    """Warn if the factory's scheduler changes the decay, or its groups' rates may not be fixed multiples of the first.
-
-    The factory gets a small parameter for each number of `axes`.
-    """
+def schedules_decay(factory: OptimizerFactory, like: Tensor) -> bool:
+    """Return whether the factory's scheduler changes the weight decay in its first steps."""
     with contextlib.suppress(Exception):  # the schedule has ended, or the run reports the error
-        optimizer, scheduler = split_made(factory([nn.Parameter(like.new_ones([2] * count)) for count in axes]))
+        optimizer, scheduler = split_made(factory([nn.Parameter(like.new_ones(2, 2))]))
         adapt_options(optimizer, like, scheduler)
         groups = optimizer.param_groups
         decays = [group.get("weight_decay") for group in groups]
-        if scheduler is not None or not groups[0]["lr"]:
-            _warn_of_unequal_rates(groups)
-        if scheduler is None or (len(groups) == 1 and is_from_library(scheduler)):
-            return
-        for step in range(1, _STEPS):
+        for step in range(1, _STEPS) if scheduler is not None else ():
             advance_scheduler(scheduler, step)
-            _warn_of_unequal_rates(groups)
             if decays != [group.get("weight_decay") for group in groups]:
-                warn_of_scheduled_decay()
-
-
-def _warn_of_unequal_rates(groups: list[dict[str, Any]]) -> None:
-    if any(group["lr"] != groups[0]["lr"] for group in groups if group["params"]):
-        text = (
-            "The learning rates of all parameter groups follow that of the first group, in fixed ratios. That equals a plain "
-            "loop only if the first rate is not 0, and a scheduler scales all rates alike, without a floor such as eta_min."
-        )
-        warn_once(log, Caveat(text, "all learning rates followed the first parameter group"))
+                return True
+    return False

@@ -130,7 +130,7 @@ def _count_steps_to_difference(
     params = [torch.nn.Parameter(piece.view(shape).clone()) for piece, shape in zip(start[0, :d].split(sizes), shapes)]
     optimizer, scheduler = split_made(factory(params))
     adapt_options(optimizer, x, scheduler)
-    for group in optimizer.param_groups:  # groups by shape alone are no difference, see `warn_of_groups`
+    for group in optimizer.param_groups:  # groups by shape alone are no difference
         group.update(copy_value(find_changes(group, _get_options(local.optimizer))))
     for step in range(_STEPS):
         g = (positions * (step + 2)).cos() + 0.5

@@ -1,6 +1,7 @@
 """Lets a simulation use an optimizer that is not element-wise, such as LAMB: each worker gets its own, on its parameters."""
 
 import contextlib
+import copy
 import dataclasses
 import logging
 import operator
@@ -11,16 +12,18 @@ from typing import Any, cast
 import torch
 from torch import Tensor, optim
 
-from gossip.state._schedule_free import warn_of_training_mode
-from gossip.state._scheduled_options import warn_of_lost_options
+from gossip.state._schedule_free import check_training_mode
+from gossip.state._scheduled_options import FurtherGroup, schedules_decay
 from gossip.state._trials import Finding, decays_otherwise, is_written_for_rows, look_for_difference, mixes_rows
 from gossip.state.by_shape import _PACKED, ByShape, RowsByShape
 from gossip.state.decay import WithoutDecay
+from gossip.state.groups import make_parameters, makes_groups
 from gossip.state.layout import Layout
 from gossip.state.muon import BatchedMuon
 from gossip.state.optimizer import (
     LocalOptimizer,
     OptimizerFactory,
+    ShowsGroups,
     _clip,
     _get_factory_name,
     _has_only_pre_hooks,
@@ -30,12 +33,19 @@ from gossip.state.optimizer import (
     get_stated_row_wise,
     split_made,
 )
-from gossip.state.python_state import is_from_library
+from gossip.state.python_state import copy_value, find_changes, is_from_library
 from gossip.utils.caveat import Caveat
 from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
-_MOMENTA = ("momentum", "betas")  # schedulers may cycle them, and some algorithms refuse them
+_SCHEDULED = (
+    "lr",
+    "momentum",
+    "betas",
+    "weight_decay",
+)  # what schedulers may change. Some algorithms refuse the momenta
+_EXEMPT_FROM = "exempt_from"  # in a group without weight decay: the number of the group that its parameters come from
+_ONE_GROUP = "one of the optimizer's parameter groups got all parameters"
 _FOR_MATRICES = (optim.Adafactor, optim.Muon, BatchedMuon)
 _ELEMENT_WISE = (
     optim.SGD, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam,
@@ -49,15 +59,17 @@ class ByParameter(ByShape):
 
     `corrected` tells whether the first small trials alone would step them otherwise,
     and `for_decay` whether only exempt parameters call for it.
+    `has_groups` tells whether it makes several parameter groups, each of which follows the scheduler.
     """
 
     corrected: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     for_decay: bool = dataclasses.field(default=False, kw_only=True, repr=False)
+    has_groups: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     _like_plain_loop = True
 
     def __call__(self, params: Iterable[Tensor]) -> torch.optim.Optimizer:
         (rows,) = params
-        return RowsByParameter(rows, self)
+        return (RowsByGroup if self.has_groups else RowsByParameter)(rows, self)
 
     def select_matrices(self, layout: Layout) -> list[bool]:
         return [True] * len(layout.shapes)
@@ -67,26 +79,76 @@ class ByParameter(ByShape):
 
 
 class RowsByParameter(RowsByShape):
-    """Shows schedulers and algorithms the learning rate and the momentum of the workers' optimizers, instead of a factor."""
+    """Shows schedulers and algorithms the learning rate, momentum and decay of the workers' optimizers, instead of a factor."""
 
     def __init__(self, rows: Tensor, factory: ByParameter) -> None:
         super().__init__(rows, factory)
         for part in self._parts:
-            first = part.optimizer.param_groups[0]
+            first = self._choose_shown(part.optimizer.param_groups)
             if first["lr"] is None:
                 raise ValueError("a simulation needs a number as its lr")
-            self.defaults = {name: first[name] for name in ("lr", *_MOMENTA) if name in first}
+            self.defaults = _select_scheduled(first)
             self.param_groups[0].update(self.defaults)
             part.rates = [rate / first["lr"] if first["lr"] else 1.0 for rate in part.rates]
 
-    def _pass_on_options(self) -> None:
-        shown = self.param_groups[0]
-        changes = {name: shown[name] for name in _MOMENTA if shown.get(name) != self.defaults.get(name)}
+    def _choose_shown(self, groups: list[dict[str, Any]]) -> dict[str, Any]:
+        return groups[0]
+
+    def _pass_on_options(self) -> float:
+        shown = _select_scheduled(self.param_groups[0])
+        factor = shown.pop("lr")
+        changes = find_changes(self.defaults, shown)
         self.defaults |= changes
+        without_decay = {name: value for name, value in changes.items() if name != "weight_decay"}
         for part in self._parts:
             for optimizer in part.optimizers:
-                for group in optimizer.param_groups:
-                    group.update(changes)
+                for number, group in enumerate(optimizer.param_groups):
+                    group.update(without_decay if number else changes)  # a second group holds the exempt parameters
+        return factor
+
+
+class RowsByGroup(RowsByParameter, ShowsGroups):
+    """For an optimizer with several parameter groups. Algorithms see the first that trains, and a scheduler sees all."""
+
+    _shown: Sequence[Any] = ()  # the groups that a scheduler sets
+
+    def _choose_shown(self, groups: list[dict[str, Any]]) -> dict[str, Any]:
+        return next(
+            (group for group in groups if group["params"] and group["lr"] and _EXEMPT_FROM not in group), groups[0]
+        )
+
+    def show_groups(self) -> torch.optim.Optimizer:
+        stand_in = copy.copy(self)
+        vars(stand_in)["_opt_called"] = True  # a scheduler warns unless its optimizer has stepped first
+        for part in self._parts:
+            groups = [group for group in part.optimizer.param_groups if _EXEMPT_FROM not in group]
+            first = self._choose_shown(groups)
+            (store,) = self.param_groups
+            self._shown = [store if group is first else FurtherGroup(store, i) for i, group in enumerate(groups)]
+            self._passed = [_select_scheduled(group) for group in groups]
+            for shown, options in zip(self._shown, self._passed):
+                shown.update(copy_value(options))
+            stand_in.param_groups = self._shown
+        return stand_in
+
+    def _pass_on_options(self) -> float:
+        if not self._shown:
+            return self.param_groups[0]["lr"]
+        now = [copy_value(_select_scheduled(shown)) for shown in self._shown]
+        changes = list(map(find_changes, self._passed, now))
+        self._passed = now
+        (part,) = self._parts
+        for optimizer in part.optimizers:
+            for number, group in enumerate(optimizer.param_groups):
+                group.update(changes[group.get(_EXEMPT_FROM, number)])
+                if _EXEMPT_FROM in group:
+                    group["weight_decay"] = 0.0
+        part.rates = [group["lr"] for group in part.optimizer.param_groups]
+        return 1.0
+
+
+def _select_scheduled(group: Any) -> dict[str, Any]:
+    return {name: group[name] for name in _SCHEDULED if name in group}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -98,6 +160,11 @@ class _Run:
     d: int
     n: int
     read_stored_kinds: Callable[[], Collection[str]]
+    force: bool
+    varies_decay: bool = False  # whether a scheduler changes a weight decay that exempts parameters
+
+    def accepts_training_mode(self) -> bool:
+        return self.force or bool(self.read_stored_kinds())
 
     @property
     def parameters(self) -> Layout:
@@ -114,22 +181,26 @@ class _Run:
 
 
 def step_by_parameter[T](
-    algorithm: T, layout: Layout | None, d: int, n: int = 16, read_stored_kinds: Callable[[], Collection[str]] = tuple
+    algorithm: T,
+    layout: Layout | None,
+    d: int,
+    n: int = 16,
+    read_stored_kinds: Callable[[], Collection[str]] = tuple,
+    force: bool = False,
 ) -> T:
     """Return the algorithm with a `ByParameter` in place of each optimizer that would mix the n workers' rows.
 
     Without a layout, a worker's model is one vector of d elements. `read_stored_kinds` returns the class names of the
-    optimizers in the checkpoint that the run continues.
+    optimizers in the checkpoint that the run continues. A new run refuses a schedule-free optimizer without `force`.
     """
-    run = _Run(algorithm, layout if isinstance(layout, Layout) else None, d, n, read_stored_kinds)
+    run = _Run(algorithm, layout if isinstance(layout, Layout) else None, d, n, read_stored_kinds, force)
     changes = {}
     for name, factory in _get_factories(algorithm).items():
-        converted = _convert(factory, run)
+        has_exemptions = isinstance(_unwrap_factory(factory), WithoutDecay)
+        varies_decay = has_exemptions and schedules_decay(_strip_exemptions(factory), run.like)
+        converted = _convert(factory, dataclasses.replace(run, varies_decay=varies_decay))
         if converted is not factory:
             changes[name] = converted
-            warn_of_lost_options(_strip_exemptions(factory), run.like, map(len, run.parameters.shapes))
-        elif isinstance(_unwrap_factory(factory), WithoutDecay):
-            warn_of_lost_options(_strip_exemptions(factory), run.like, [2])
     return dataclasses.replace(algorithm, **changes) if changes else algorithm  # type: ignore[type-var]
 
 
@@ -165,22 +236,27 @@ def _convert(factory: Any, run: _Run, undecayed: Collection[str] | None = None) 
         return factory if inner is factory.optimizer else inner
     if isinstance(factory, ByShape):
         for part in (factory.matrices, factory.others):
-            warn_of_training_mode(_make_sample(part, run)[0], run.algorithm)
+            check_training_mode(_make_sample(part, run)[0], run.algorithm, run.accepts_training_mode)
         return factory
     sample, scheduler = _make_sample(factory, run)
-    warn_of_training_mode(sample, run.algorithm)
+    check_training_mode(sample, run.algorithm, run.accepts_training_mode)
     name = _get_factory_name(factory) if sample is None else type(sample).__name__
-    finding = _decide(factory, sample, name, run, undecayed is not None)
+    has_groups = makes_groups(factory, run.like, run.parameters.shapes)
+    finding = _decide(factory, sample, name, run, undecayed is not None, has_groups)
     if finding is Finding.NOTHING:
         return factory
     layout = run.parameters
     exempt = [each in (undecayed or ()) for each in layout.names]
     unscheduled = factory if scheduler is None else partial(_make_without_scheduler, factory)
-    make = partial(_make_with_exemptions, unscheduled, exempt) if any(exempt) else unscheduled
-    converted = ByParameter(make, unscheduled, layout=layout)
+    has_groups = has_groups and RowsByParameter.__name__ not in run.read_stored_kinds()
+    make = partial(_exempt_within_groups if has_groups else _make_with_exemptions, unscheduled, exempt)
+    converted = ByParameter(make if any(exempt) else unscheduled, unscheduled, layout=layout, has_groups=has_groups)
     corrected = _try_out(converted, run.like, name) or finding is Finding.LATER
     converted = dataclasses.replace(converted, corrected=corrected, for_decay=finding is Finding.IN_DECAY)
-    return converted if scheduler is None else partial(_pair, converted, partial(_take_scheduler, factory))
+    shapes = layout.shapes if has_groups else [(2, 3)]
+    return (
+        converted if scheduler is None else partial(_pair, converted, partial(_take_scheduler, factory, shapes=shapes))
+    )
 
 
 def _stating(factory: Any, row_wise: bool) -> OptimizerFactory:
@@ -198,14 +274,15 @@ def _make_sample(factory: Any, run: _Run) -> tuple[Any, Any]:
     return None, None
 
 
-def _decide(factory: Any, sample: Any, name: str, run: _Run, has_exemptions: bool) -> Finding:
+def _decide(factory: Any, sample: Any, name: str, run: _Run, has_exemptions: bool, has_groups: bool) -> Finding:
     """Return whether each worker needs its own optimizer. A trial decides, unless that is known or stated."""
     stated = get_stated_row_wise(factory)
     if stated is None:
         stated = getattr(sample, "row_wise", None)
-    if stated is None and (sample is None or _is_known_for_rows(sample)):
+    needs_parameters = has_groups or run.varies_decay
+    if stated is None and (sample is None or (_is_known_for_rows(sample) and not needs_parameters)):
         return Finding.NOTHING
-    if stated is None and type(sample) not in _FOR_MATRICES:
+    if stated is None and type(sample) not in _FOR_MATRICES and not needs_parameters:
         finding = look_for_difference(factory, run.like, run.parameters.shapes, run.n)
     elif stated:
         finding = Finding.NOTHING
@@ -213,7 +290,7 @@ def _decide(factory: Any, sample: Any, name: str, run: _Run, has_exemptions: boo
         finding = Finding.AT_ONCE if mixes_rows(factory, run.like) else Finding.LATER
 
     kinds = run.read_stored_kinds()
-    has_copies = RowsByParameter.__name__ in kinds
+    has_copies = RowsByParameter.__name__ in kinds or RowsByGroup.__name__ in kinds
     if has_exemptions and finding is Finding.NOTHING and not _is_known_for_rows(sample) and decays_otherwise(factory):
         if name in kinds and not has_copies:
             remedy = "The resumed run goes on as it began. Start a new run, in which each worker has its own optimizer."
@@ -227,11 +304,14 @@ def _decide(factory: Any, sample: Any, name: str, run: _Run, has_exemptions: boo
         warn_once(log, Caveat(text, "the weight decay was not the optimizer's own"), run.algorithm)
     notes = []
     if finding is not Finding.NOTHING and name in kinds and not has_copies and not mixes_rows(factory, run.like):
+        reason = "has several parameter groups" if has_groups else "is not element-wise"
         text = (
-            f"{name} is not element-wise, but the resumed run gave it all workers' models as one matrix, and goes on so. "
+            f"{name} {reason}, but the resumed run gave it all workers' models as one matrix, and goes on so. "
             "Start a new run, in which each worker has its own optimizer. If you wrote it for that matrix, set row_wise = True."
         )
-        warn_once(log, Caveat(text, "the optimizer may have coupled the workers"), run.algorithm)
+        warn_once(
+            log, Caveat(text, _ONE_GROUP if has_groups else "the optimizer may have coupled the workers"), run.algorithm
+        )
         return Finding.NOTHING
     if finding is Finding.NOTHING and has_copies and name not in kinds:
         finding = Finding.AT_ONCE
@@ -256,14 +336,15 @@ def _make_without_scheduler(factory: Any, params: Iterable[Any]) -> torch.optim.
     return optimizer
 
 
-def _take_scheduler(factory: Any, shown: RowsByParameter) -> Any:
+def _take_scheduler(factory: Any, shown: RowsByParameter, shapes: Iterable[Sequence[int]] = ((2, 3),)) -> Any:
     """Return a scheduler of a factory that makes its own, which now sets the options that `shown` passes on."""
-    (group,) = shown.param_groups
-    optimizer, scheduler = factory([torch.nn.Parameter(group["params"][0].new_ones(2, 3))])
-    adapt_options(optimizer, group["params"][0], scheduler)
+    (rows,) = (p for group in shown.param_groups for p in group["params"])
+    optimizer, scheduler = factory(make_parameters(rows, shapes))
+    adapt_options(optimizer, rows, scheduler)
     vars(optimizer)["_opt_called"] = True
-    group.update(optimizer.param_groups[0] | group)
-    optimizer.param_groups[0] = group
+    for number, group in enumerate(shown.param_groups):
+        group.update({name: value for name, value in optimizer.param_groups[number].items() if name not in group})
+        optimizer.param_groups[number] = group
     return scheduler
 
 
@@ -276,12 +357,18 @@ def _make_with_exemptions(factory: Any, exempt: Sequence[bool], params: Iterable
     ]
     with contextlib.suppress(AttributeError, TypeError):  # the factory may filter or group the tensors itself
         return factory([group for group in groups if group["params"]])
+    return _exempt_within_groups(factory, exempt, [p for p, _ in pairs])
+
+
+def _exempt_within_groups(factory: Any, exempt: Sequence[bool], params: Iterable[Tensor]) -> torch.optim.Optimizer:
+    """Make the optimizer, and move the exempt parameters of each group to a copy of it that has no weight decay."""
+    pairs = list(zip(params, exempt))
     optimizer = factory([p for p, _ in pairs])
     undecayed = {p for p, is_exempt in pairs if is_exempt}
-    for group in list(optimizer.param_groups):
+    for number, group in enumerate(list(optimizer.param_groups)):
         if moved := [p for p in group["params"] if p in undecayed]:
             group["params"] = [p for p in group["params"] if p not in undecayed]
-            optimizer.add_param_group(group | {"params": moved, "weight_decay": 0.0})
+            optimizer.add_param_group(group | {"params": moved, "weight_decay": 0.0, _EXEMPT_FROM: number})
     return optimizer
 
 

@@ -1,22 +1,12 @@
-"""Checks the parameter groups of an optimizer factory, which gets all parameters of a model as one tensor."""
+"""Checks the parameter groups of an optimizer factory."""
 
 import contextlib
-import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
 
 from gossip.state.python_state import is_from_library
-from gossip.utils.caveat import Caveat
-from gossip.utils.once import warn_once
-
-log = logging.getLogger(__name__)
-
-_REMEDY = (
-    "the factory's argument as one group. To exempt parameters from weight decay, set decay_biases=false and "
-    "decay_norms=false. To give the matrices other options, use gossip.state.by_shape.ByShape."
-)
 
 
 class IgnoredParameters(ValueError):
@@ -24,11 +14,28 @@ class IgnoredParameters(ValueError):
 
 
 def _make(factory: Callable[..., Any], tensors: Sequence[Tensor]) -> Any:
-    made = factory([nn.Parameter(tensor.detach().clone()) for tensor in tensors])
+    return _build(factory, [nn.Parameter(tensor.detach().clone()) for tensor in tensors])
+
+
+def _build(factory: Callable[..., Any], parameters: list[Tensor]) -> Any:
+    made = factory(parameters)
     if isinstance(made, tuple):
         release_tensor_rates(made[0])
         return made[0]
     return made
+
+
+def make_parameters(like: Tensor, shapes: Iterable[Sequence[int]]) -> list[Tensor]:
+    """Return parameters for a look at what a factory makes. They take no memory."""
+    return [nn.Parameter(like.new_ones(()).expand(tuple(shape))) for shape in shapes]
+
+
+def makes_groups(factory: Callable[..., Any], like: Tensor, shapes: Sequence[Sequence[int]]) -> bool:
+    """Return whether a factory makes several groups for these shapes, a matrix and a vector. It may leave out an empty group."""
+    for trial in ([*shapes, (2, 3), (3,)], [(2, 3)]):
+        with contextlib.suppress(Exception):  # it may accept only one tensor
+            return len(_build(factory, make_parameters(like, trial)).param_groups) > 1
+    return False
 
 
 def release_tensor_rates(optimizer: Any) -> None:
@@ -56,7 +63,7 @@ def check_parameters(factory: Callable[..., Any], optimizer: Any, given: Sequenc
     if may_ignore and held == _get_held(_make(factory, given)):
         raise IgnoredParameters(
             f"{type(optimizer).__name__} does not hold the parameters that its factory was given, so it would train nothing. "
-            f"Simulated workers do not use your model's own parameters. Pass {_REMEDY}"
+            "Simulated workers do not use your model's own parameters. Build the optimizer from the factory's argument."
         )
 
 
@@ -64,15 +71,3 @@ def drop_empty_groups(optimizer: Any) -> None:
     """Leave one of torch's optimizers only the group with the rows. A user's optimizer may rely on its other groups."""
     if is_from_library(optimizer) and (used := [group for group in optimizer.param_groups if group["params"]]):
         optimizer.param_groups = used
-
-
-def warn_of_groups(factory: Callable[..., Any], matrix: Tensor) -> None:
-    """Log a caveat if the factory makes several groups for a matrix and a vector."""
-    with contextlib.suppress(Exception):  # it may accept only one tensor
-        if len(_make(factory, [matrix, matrix[0]]).param_groups) > 1:
-            text = (
-                "The optimizer has several parameter groups, but a simulation gives it all parameters as one matrix, so one "
-                "group's options apply to all of them, including the biases. To keep the groups, set row_wise = False on the "
-                f"factory, which is slower. Or pass {_REMEDY}"
-            )
-            warn_once(log, Caveat(text, "one of the optimizer's parameter groups got all parameters"))

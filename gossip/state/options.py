@@ -48,7 +48,7 @@ def as_factory(optimizer: torch.optim.Optimizer, model: object) -> partial[torch
         elif len(optimizer.param_groups) > 1:
             remedy = (
                 "To exempt parameters from weight decay, pass one group, with decay_biases=False and decay_norms=False. For "
-                "other groups, pass a function that builds the optimizer from parameters, and set row_wise = False on it."
+                "other groups, pass a function that builds the optimizer from parameters."
             )
         else:
             remedy = "Pass a factory instead, such as functools.partial(torch.optim.SGD, lr=0.1)."

@@ -6,7 +6,7 @@ import copy
 import dataclasses
 import logging
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -281,6 +281,16 @@ def prepare(
         gamma = min(gamma, algorithm.safe_gamma(as_schedule(mixing)))
         algorithm = replace_options(algorithm, gamma=gamma)
     return attach_watch(algorithm, named or layout, d, check_gamma=partial(_check_gamma_aside, mixing=mixing, d=d))
+
+
+@runtime_checkable
+class _MayMisfit(Protocol):
+    def _describe_misfit(self, schedule: Schedule, d: int) -> str: ...
+
+
+def describe_misfit(algorithm: Algorithm, schedule: Schedule, d: int) -> str:
+    """Say why a prepared algorithm would not be its method on this schedule and for d parameters, or return ""."""
+    return algorithm._describe_misfit(schedule, d) if isinstance(algorithm, _MayMisfit) else ""
 
 
 def _check_gamma_aside(algorithm: Any, gamma: float, mixing: Schedule | Tensor | Topology, d: int) -> bool | None:

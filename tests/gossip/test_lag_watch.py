@@ -156,7 +156,7 @@ def sgd(lr: float):
     ("kind", "lr"),
     [
         (gossip.Choco, 2.02),
-        (gossip.CorrectedChoco, 2.02),
+        (partial(gossip.CorrectedChoco, correction=0), 2.02),
         (gossip.CompressedPushSum, 2.02),
         (gossip.EFDPSGD, 0.4),
         (gossip.BEER, 1.0),
@@ -183,7 +183,7 @@ def test_lag_warning_advises_raising_gamma_if_smaller_values_are_unstable(caplog
     final(lambda x, *_: 0 * x, gossip.CorrectedChoco(compressor=BLOCKS, gamma=0.2), x0=x0)
     (notice,) = said(caplog)
     assert "unstable here. Raise gamma from 0.2" in notice
-    final(lambda x, *_: 0 * x, gossip.CorrectedChoco(compressor=BLOCKS, gamma=read_gamma(notice)), x0=x0)
+    final(lambda x, *_: 0 * x, gossip.CorrectedChoco(compressor=BLOCKS, gamma=read_gamma(notice), correction=0), x0=x0)
     assert said(caplog) == [notice]
 
 

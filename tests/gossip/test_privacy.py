@@ -243,6 +243,22 @@ def test_wrap_asks_for_secret_false_where_noise_cannot_be_secret(wrapped_step):
     assert float(wrapped_step(Decor(clip=1.0, sigma=2.0, secret=False)).std()) == pytest.approx(2.0, rel=0.05)
 
 
+def test_a_class_with_batch_and_clip_must_say_whether_it_is_private(wrapped_step):
+    class Own(DPSGD):
+        batch, clip = 8, 1.0
+
+    class Declared(Own):
+        adds_noise = False
+
+    for run in (
+        wrapped_step,
+        lambda algorithm: next(gossip.simulate(PROBLEM.gradient, algorithm, RING, 1, x0=start())),
+    ):
+        with pytest.raises(ValueError, match="set adds_noise = True"):
+            run(Own())
+        run(Declared())
+
+
 def test_noise_is_divided_by_the_batch_only_if_own_code_clips_each_example(wrapped_step):
     def simulated_step(algorithm):
         return next(gossip.simulate(lambda x, *_: 0 * x, algorithm, graphs.complete(1), 1, x0=torch.zeros(20_000))).x

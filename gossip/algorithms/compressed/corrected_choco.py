@@ -1,6 +1,5 @@
 """Corrected CHOCO: CHOCO-SGD with a drift correction that needs no extra traffic (Liu et al. 2025, arXiv 2501.05701)."""
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -13,12 +12,8 @@ from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
 from gossip.network.payload import Update
 from gossip.step_size.correction import SHARE, default_correction
-from gossip.utils.caveat import Caveat
-from gossip.utils.once import warn_once
 from graphs import Schedule
 from graphs.numbers import within
-
-log = logging.getLogger("gossip")
 
 
 class State(NamedTuple):
@@ -69,8 +64,8 @@ class CorrectedChoco(Choco):
     Both terms amplify compression errors. The default κ is at most 0.05, and a quarter of the limit at which a linear model
     with random errors turns unstable (see `gossip.step_size.correction.noise_gain`). That is no guarantee. With
     `NearestRounding(bits=3)` and no gradients, the default drifts apart on small graphs, and `train` warns of it. Use a
-    quantizer with 2 to 4 bits. Signs and top-k at their default γ leave no margin for a correction: the default κ is then 0,
-    the method is plain CHOCO-SGD, and a warning says so. Use SGD as the local optimizer; with Adam on skewed data, the method
+    quantizer with 2 to 4 bits. Signs and top-k at their default γ leave no margin for a correction, so a run refuses them.
+    With `correction=0`, the method is then plain CHOCO-SGD. Use SGD as the local optimizer; with Adam on skewed data, the method
     needed more steps than CHOCO-SGD. As in `LEAD`, rounding errors of the running sum accumulate in e over very long runs in
     float32.
 
@@ -123,20 +118,21 @@ class CorrectedChoco(Choco):
         derived = default_correction(schedule, self.compressor, count_parameters(), self.step, self.beta)
         return {name: factor * derived for name, factor in unset.items()}
 
+    def _describe_misfit(self, schedule: Schedule, d: int) -> str:
+        if schedule.n == 1 or (self.correction, self.share) != (None, None):
+            return ""
+        if default_correction(schedule, self.compressor, d, self.step, self.beta):
+            return ""
+        return (
+            f"CorrectedChoco with {self.compressor!r} and gamma={self.step:g} has no stable correction on this graph. Use "
+            "NearestRounding(bits=3), or set correction=0 to run it as Choco."
+        )
+
     def init(self, x: Tensor, net: Network) -> Any:
         """Return the state of `Choco` with e = p = 0, and derive κ and s unless they are given."""
         derived = 0.0
         if None in (self.correction, self.share):
             derived = default_correction(net.schedule, self.compressor, x.shape[1], self.step, self.beta)
-        if derived == 0 and net.n > 1 and (self.correction, self.share) == (None, None):
-            warn_once(  # `init` runs again whenever a worker joins or leaves
-                log,
-                Caveat(
-                    f"CorrectedChoco with {self.compressor!r} and gamma={self.step:g} has no stable correction on this graph, "
-                    "so it runs as Choco. Use NearestRounding(bits=3).",
-                    "CorrectedChoco had no stable correction, and ran as Choco",
-                ),
-            )
         strengths = x.new_empty(len(x), 2)
         strengths[:, 0] = derived if self.correction is None else float(self.correction)  # κ
         strengths[:, 1] = SHARE * derived if self.share is None else float(self.share)  # s

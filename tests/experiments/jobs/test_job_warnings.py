@@ -81,7 +81,7 @@ def check_record(folder, expected):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ("algorithm=corrected_choco compressor=topk n=8 rounds=2", "so it runs as Choco"),
+        ("algorithm=dfedprox n=8 rounds=2", "mu has no effect"),
         ("algorithm=allreduce task=quadratic faults=cut n=8 rounds=120", "not affected by the cut"),
         ("task=quadratic topology=star weights=uniform force=true n=8 rounds=4", "forced although incompatible"),
     ],
@@ -138,7 +138,7 @@ def test_a_sweep_prints_each_warning_once_and_every_job_keeps_its_own(launcher, 
     (tmp_path / "conf" / "study" / "mine.yaml").write_text("recipe: dpsgd")
     (tmp_path / "conf" / "recipe").mkdir()
     (tmp_path / "conf" / "recipe" / "dpsgd.yaml").write_text("rounds: 1")
-    options = [f"algorithm='{tmp_path}/loud.py:Loud',corrected_choco", "compressor=topk", "seed=0,1", "study=mine"]
+    options = [f"algorithm='{tmp_path}/loud.py:Loud',dfedprox", "seed=0,1", "study=mine"]
     options += [
         "n=8",
         "task.d=512",
@@ -147,10 +147,10 @@ def test_a_sweep_prints_each_warning_once_and_every_job_keeps_its_own(launcher, 
         f"--config-dir={tmp_path}/conf",
     ]
     code, output = script(COMMAND, tmp_path, "-m", *SMALL, *options)
-    texts = [*EVERYWHERE, "so it runs as Choco", "a built-in config has the same name"]
+    texts = [*EVERYWHERE, "mu has no effect", "a built-in config has the same name"]
     assert (code, [output.count(text) for text in texts]) == (0, [1] * 5), output
     assert ("up to 2 at a time" in output) == (launcher == "pool")
-    assert "bits=3) (jobs with algorithm=corrected_choco)" in output
+    assert "no_sync() (jobs with algorithm=dfedprox)" in output
     for job in range(4):
         check_record(tmp_path / "s" / str(job), [*(texts[:3] if job < 2 else texts[3:4]), texts[4]])
     assert "raised by all" not in list_warnings(tmp_path / "s" / "3")

@@ -103,14 +103,12 @@ def test_default_correction_shrinks_with_coarser_compression():
     assert default_correction(cube, compressors[2], 10_000, 0.4, 0.9) > 0
 
 
-def test_falls_back_to_choco_with_warning_if_compression_is_too_coarse(caplog):
-    final_models(gossip.CorrectedChoco(compressor=gossip.NearestRounding(bits=3)), 1)
-    assert not caplog.text
+def test_compression_without_a_stable_correction_needs_correction_0():
     sparse = gossip.TopK(0.11)
-    assert final_models(gossip.CorrectedChoco(compressor=sparse), 10).equal(
-        final_models(gossip.Choco(compressor=sparse), 10)
-    )
-    assert caplog.text.count("so it runs as Choco") == 1
+    with pytest.raises(gossip.Incompatible, match="no stable correction.*correction=0"):
+        final_models(gossip.CorrectedChoco(compressor=sparse), 1)
+    plain = final_models(gossip.CorrectedChoco(compressor=sparse, correction=0), 10)
+    assert plain.equal(final_models(gossip.Choco(compressor=sparse), 10))
 
 
 @pytest.mark.parametrize("option", [{"correction": -0.1}, {"share": 2.5}, {"beta": 1.0}])

@@ -463,12 +463,15 @@ class ScheduleFree(Stepping):
 
 
 @pytest.mark.parametrize(("is_training", "row_wise"), [(False, True), (True, True), (False, False)])
-def test_a_schedule_free_optimizer_trains_with_a_caveat(is_training, row_wise, caplog):
+def test_a_schedule_free_optimizer_is_refused_unless_forced(is_training, row_wise, caplog):
     task = Quadratic()
     optimizer = ScheduleFree(task.model.parameters())
     if is_training:
         optimizer.train()
-    x = simulate(task, gossip.DPSGD(stating(as_factory(optimizer, task.model), row_wise)), graphs.path(N))
+    algorithm = gossip.DPSGD(stating(as_factory(optimizer, task.model), row_wise))
+    with pytest.raises(ValueError, match="never calls its eval.*force=true"):
+        simulate(task, algorithm, graphs.path(N))
+    x = simulate(task, algorithm, graphs.path(N), force=True)
     torch.testing.assert_close(x, run_plain_loop(task, lambda model: Stepping(model.parameters())))
     (record,) = caplog.records
     assert "training mode, without eval()" in record.args[0].caveat

@@ -1,4 +1,4 @@
-"""With exempt parameters, groups or a schedule of the decay, a run equals a plain loop or gets a caveat."""
+"""With exempt parameters, groups or a schedule of the decay, a run equals a plain loop or is refused."""
 
 import copy
 from functools import partial
@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn, optim
-from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, OneCycleLR
 
 import experiments
 import gossip
@@ -14,6 +14,7 @@ import graphs
 from experiments._migrations.optimizer_revision import read_optimizer_revisions
 from experiments.record import records
 from gossip.state.by_parameter import step_by_parameter
+from gossip.state.by_shape import ByShape
 from gossip.state.decay import WithoutDecay
 from gossip.utils.once import forget_warnings
 
@@ -58,12 +59,12 @@ def simulate(factory, algorithm=gossip.DPSGD, rounds=8):
     return last.x
 
 
-def run_plain_loop(make):
+def run_plain_loop(make, schedule=COSINE, steps=8):
     task = Task()
     model = copy.deepcopy(task.model)
     optimizer = make(model)
-    scheduler = COSINE(optimizer)
-    for _ in range(8):
+    scheduler = schedule(optimizer)
+    for _ in range(steps):
         for p in model.parameters():
             p.grad = task.gradient(p.detach(), None, None)
         optimizer.step()
@@ -150,6 +151,7 @@ def test_a_new_record_shows_that_an_older_one_needed_the_correction():
     ]
     assert read_optimizer_revisions(headers) == [11, 0, 11]
     assert read_optimizer_revisions(headers[:2]) == [0, 0]
+    assert read_optimizer_revisions([headers[0], headers[2] | {"optimizer_revision": 16}]) == [16, 16]
 
 
 def by_axes(params, rates=(0.1, 0.1)):
@@ -158,31 +160,53 @@ def by_axes(params, rates=(0.1, 0.1)):
     return optim.SGD([matrices, {"params": [p for p in params if p.ndim < 2], "lr": rates[1]}])
 
 
-@pytest.mark.parametrize("algorithm", [gossip.DPSGD, gossip.ADPSGD])
-def test_the_caveat_on_groups_names_its_cure(algorithm, caplog):
-    simulate(by_axes, algorithm)
-    assert "got all parameters" in caveats(caplog)
-    assert "row_wise = False" in caplog.text
+def without_empty_groups(params):
+    return optim.AdamW([{"params": [p], "weight_decay": 0.3 * (p.ndim > 1)} for p in params], lr=0.03)
 
 
-def test_groups_of_each_workers_optimizer_need_no_caveat(caplog):
-    x = simulate(gossip.scheduled(stating(by_axes, False), COSINE))
-    torch.testing.assert_close(x, run_plain_loop(lambda model: by_axes(model.parameters())))
-    simulate(stating(partial(by_axes, rates=(0.1, 0.0)), False))
+def keep_rates(optimizer):
+    return LambdaLR(optimizer, lambda k: 1)
+
+
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD, gossip.Choco])
+@pytest.mark.parametrize("factory", [by_axes, without_empty_groups, partial(by_axes, rates=(0.0, 0.1))])
+def test_groups_equal_a_plain_loop(factory, algorithm, caplog):
+    expected = run_plain_loop(lambda model: factory(model.parameters()), keep_rates)
+    torch.testing.assert_close(simulate(factory, algorithm), expected)
     assert not caplog.records
 
 
 @pytest.mark.parametrize(
-    "factory",
+    "schedule",
     [
-        partial(by_axes, rates=(0.0, 0.1)),
-        gossip.scheduled(partial(by_axes, rates=(0.1, 0.01)), COSINE),
-        lambda params: (made := by_axes(params), LambdaLR(made, [lambda k: 1, lambda k: 0.5**k])),
+        COSINE,
+        partial(LambdaLR, lr_lambda=[lambda k: k / 8, lambda k: 0.5**k]),
+        partial(OneCycleLR, max_lr=[0.3, 0.02], total_steps=9),
     ],
 )
-def test_rates_that_may_leave_their_ratio_get_a_caveat(factory, caplog):
-    simulate(stating(factory, False))
-    assert "followed the first parameter group" in caveats(caplog)
+def test_each_group_follows_its_schedule(schedule, caplog):
+    factory = partial(by_axes, rates=(0.1, 0.01))
+    expected = run_plain_loop(lambda model: factory(model.parameters()), schedule)
+    scheduled = gossip.scheduled(factory, schedule)
+    torch.testing.assert_close(simulate(scheduled), expected)
+    torch.testing.assert_close(simulate(lambda params: (made := factory(params), schedule(made))), expected)
+    task = Task()
+    task.n = 1
+    *_, alone = gossip.simulate(task, gossip.ADPSGD(scheduled), graphs.complete(1), 8)
+    torch.testing.assert_close(alone.x, expected[:1])
+    assert not caplog.records
+
+
+def test_an_exempt_parameter_keeps_the_schedule_of_its_group():
+    def decayed(params, bias_decay=0.2):
+        return optim.SGD(
+            [{"params": params[:1]}, {"params": params[1:], "lr": 0.01, "weight_decay": bias_decay}],
+            0.1,
+            weight_decay=0.3,
+        )
+
+    expected = run_plain_loop(lambda model: decayed(list(model.parameters()), 0.0))
+    torch.testing.assert_close(simulate(gossip.scheduled(WithoutDecay(decayed, {"bias"}), COSINE)), expected)
 
 
 class Rising(LRScheduler):
@@ -200,11 +224,26 @@ class Late(LRScheduler):
         return self.base_lrs
 
 
-@pytest.mark.parametrize("scheduler", [Rising, Late])
-@pytest.mark.parametrize("factory", [optim.AdamW, WithoutDecay(optim.AdamW, {"bias"}), stating(Lion, False)])
-def test_a_schedule_of_the_decay_acts_or_gets_a_caveat(factory, scheduler, caplog):
-    simulate(gossip.scheduled(factory, scheduler), rounds=20)
-    assert ("did not follow its schedule" in caveats(caplog)) == (factory is not optim.AdamW)
+@pytest.mark.parametrize(
+    ("factory", "make", "schedule"),
+    [
+        (WithoutDecay(optim.AdamW, {"bias"}), lambda model: optim.AdamW(two_groups(model)), Rising),
+        (stating(Lion, False), lambda model: Lion(model.parameters()), Rising),
+        (stating(Lion, False), lambda model: Lion(model.parameters()), Late),
+        (by_axes, lambda model: by_axes(model.parameters()), Late),
+        (WithoutDecay(stating(optim.AdamW, False), {"bias"}), lambda model: optim.AdamW(two_groups(model)), Late),
+    ],
+)
+def test_a_schedule_of_the_decay_equals_a_plain_loop(factory, make, schedule):
+    torch.testing.assert_close(
+        simulate(gossip.scheduled(factory, schedule), rounds=20), run_plain_loop(make, schedule, 20)
+    )
+
+
+@pytest.mark.parametrize("factory", [WithoutDecay(optim.AdamW, {"bias"}), ByShape(optim.AdamW, optim.AdamW)])
+def test_a_schedule_of_the_decay_that_cannot_act_ends_the_run(factory):
+    with pytest.raises(ValueError, match="scheduler changes weight_decay"):
+        simulate(gossip.scheduled(factory, Late), rounds=20)
 
 
 def test_the_error_for_a_factory_without_lr_names_both_ways():

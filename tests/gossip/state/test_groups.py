@@ -1,4 +1,4 @@
-"""A factory with parameter groups gets a caveat, and one that ignores its argument is rejected."""
+"""A factory with parameter groups keeps them, and one that ignores its argument is rejected."""
 
 from functools import partial
 
@@ -11,7 +11,6 @@ from torch.optim.lr_scheduler import LambdaLR
 import experiments
 import gossip
 from gossip.state.by_shape import ByShape
-from gossip.utils.once import forget_warnings
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 DATA = X, X[:, :2].argmax(1)
@@ -20,21 +19,6 @@ DATA = X, X[:, :2].argmax(1)
 def by_axes(params, kind=Adam):
     vectors = {"params": [p for p in params if p.ndim < 2], "lr": 0.5}
     return kind([vectors, {"params": [p for p in params if p.ndim > 1], "weight_decay": 0.3}], lr=0.03)
-
-
-def one_by_one(params):
-    return Adam([{"params": [p], "weight_decay": 0.3 * (p.ndim > 1)} for p in params], lr=0.03)
-
-
-@pytest.mark.parametrize(
-    ("factory", "warns"),
-    [(by_axes, True), (partial(by_axes, kind=SGD), True), (one_by_one, True), (lambda p: Adam([{"params": p}]), False)],
-)
-def test_several_groups_get_one_caveat(factory, warns, caplog):
-    forget_warnings()
-    for _ in range(2):
-        gossip.LocalOptimizer(factory, torch.zeros(2, 5))
-    assert caplog.text.count("decay_biases") == warns
 
 
 @pytest.mark.parametrize("wrap", [lambda f: f, partial(gossip.clipped, norm=1), lambda f: ByShape(f, f)])
@@ -92,14 +76,19 @@ def test_scheduler_may_have_an_option_for_each_group():
     "options",
     [
         {"decay_biases": False},
-        {"algorithm": "choco", "scheduler": "cosine"},
+        {"algorithm": "choco", "scheduler": "exponential"},
         {"algorithm": "adpsgd", "cost": "stragglers"},
     ],
 )
-def test_run_uses_the_group_of_the_matrices_and_records_the_caveat(options, tmp_path):
-    run = partial(
-        experiments.run, nn.Linear(4, 2), DATA, DATA, n=4, batch=4, rounds=3, progress=False, track="off", **options
+def test_a_run_keeps_the_groups_and_resumes_exactly(options, tmp_path):
+    def by_hand(params):
+        return by_axes(params)
+
+    by_hand.row_wise = True
+    shared = {"n": 4, "batch": 4, "progress": False, "track": "off", "folder": tmp_path, "checkpoint_every": 2}
+    run = partial(experiments.run, nn.Linear(4, 2), DATA, DATA, **shared, **options)
+    grouped = run(optimizer=by_axes, rounds=4)
+    assert not torch.equal(grouped.models, run(optimizer=by_hand, rounds=4).models)
+    assert torch.equal(
+        grouped.models, run(optimizer=by_axes, rounds=4, resume=run(optimizer=by_axes, rounds=2).folder).models
     )
-    grouped = run(optimizer=by_axes, folder=tmp_path)
-    assert torch.equal(grouped.models, run(optimizer=partial(Adam, lr=0.03, weight_decay=0.3), folder=None).models)
-    assert "parameter groups got all parameters" in str(experiments.compare(tmp_path, figure=False))

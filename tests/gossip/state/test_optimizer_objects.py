@@ -35,5 +35,5 @@ def test_an_option_outside_the_group_is_refused():
 def test_the_error_for_two_groups_names_the_options_that_replace_them():
     model = nn.Linear(2, 2)
     optimizer = optim.AdamW([{"params": [model.weight]}, {"params": [model.bias], "weight_decay": 0}])
-    with pytest.raises(ValueError, match=r"decay_biases=False and decay_norms=False.*row_wise = False"):
+    with pytest.raises(ValueError, match=r"decay_biases=False and decay_norms=False.*pass a function"):
         as_factory(optimizer, model)
