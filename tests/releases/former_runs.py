@@ -22,6 +22,7 @@ CASES = {
     "optional_compressor": ("3d27f86", "task=quadratic compressor=sign local_steps=2", "choco,diloco,noloco"),
     "batchnorm": ("3d27f86", f"{RESNET} batch=8", "dpsgd"),
     "handshake": ("9423c22", "task=digits n=2 clock=live cost=wan cost.links.latency=0.002", "adpsgd"),
+    "rescale": ("74568f2", "task=quadratic scheduler=exponential scheduler.gamma=0.7", "extra"),
 }
 METRICS = ("eval/average/suboptimality", "eval/average/loss", "consensus/distance", "bits")
 
