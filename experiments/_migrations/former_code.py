@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from experiments._migrations.added_options import INHERITED_OPTIONS
-from experiments._migrations.injected_code import add_injected_new
+from experiments._migrations.injected_code import OF_EMPTY_SUBCLASSES, add_injected_new
 from experiments.config.code_version import compute_version
 from experiments.record.provenance.python_objects import list_definitions
 from experiments.record.provenance.user_code import list_code_names
@@ -28,7 +28,8 @@ def list_former_versions(config: Mapping[str, Any]) -> list[str]:
     stepping = partial(_add_inherited_step, named=[getattr(sys.modules["__main__"], name, None) for name in names])
     ways = [stepping, _list_without_newer_fields, lambda cls: stepping(cls) | _list_without_newer_fields(cls)]
     ways += [lambda cls, way=way: add_injected_new(cls, way(cls)) for way in (list_definitions, *ways)]
-    return sorted({version for way in ways if (version := compute_version(config, way))} - {config["code"]})
+    versions = {version for way in ways if (version := compute_version(config, way))} - {config["code"]}
+    return sorted(versions | OF_EMPTY_SUBCLASSES if versions & OF_EMPTY_SUBCLASSES else versions)
 
 
 def _add_inherited_step(cls: type, named: list[Any]) -> dict[str, Any]:
