@@ -279,12 +279,15 @@ def test_audit_passes_a_lambda_that_uses_self_and_calls_no_hook_of_the_users():
     assert calls == []
 
 
-def test_partial_is_a_factory_as_the_optimizer_of_a_class():
+def test_partial_is_a_factory_as_the_optimizer_of_a_class_and_is_explained_under_another_name():
     class Local(gossip.Algorithm):
-        optimizer = gossip.sgd
+        optimizer = other = gossip.sgd
         init = compute = None
 
+    x = torch.zeros(2, 3)
     assert Local().optimizer is gossip.sgd
+    with pytest.raises(ValueError, match="staticmethod"):
+        gossip.LocalOptimizer(Local().other, x)
 
 
 def test_make_dataclass_gives_the_options_of_a_class_statement():

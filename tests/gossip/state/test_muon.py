@@ -23,6 +23,7 @@ OPTIONS = [
     {},
     {"nesterov": False, "momentum": 0.5, "weight_decay": 2.0},
     {"momentum": 0.0, "adjust_lr_fn": "match_rms_adamw"},
+    {"adjust_lr_fn": "spectral_unclamped"},
     {"ns_steps": 7, "ns_coefficients": (1.875, -1.25, 0.375)},
 ]
 MODEL = nn.Sequential(nn.Linear(12, 4), nn.Linear(4, 5), nn.Linear(5, 2)).double()
