@@ -10,6 +10,7 @@ Likewise, a custom optimizer counts as affected by the fixes of its stepping, un
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from experiments._migrations.classes import (
@@ -349,9 +350,9 @@ def _weighs_workers_of_node_task(config: Config) -> bool:
     return has_nodes and (_is_fedavg(config) or "samples" in algorithm) and not are_equal
 
 
-def _reads_graphml(config: Config) -> bool:
+def _reads_graph_file(config: Config, *suffixes: str) -> bool:
     parts = (part for key in ("topology", "cost") for part in _list_parts(config.get(key)))
-    return any(".graphml" in str(part.get("path")).lower() for part in parts)
+    return any(suffix in suffixes for part in parts for suffix in PurePath(str(part.get("path")).lower()).suffixes[-2:])
 
 
 def _may_flip_labels(config: Config) -> bool:
@@ -517,11 +518,12 @@ CORRECTIONS = (
     Correction(16, "test columns in another order", lambda c: True, trait=TEST_COLUMNS),
     Correction(16, "training on files named val or test", lambda c: True, trait=TEST_FILES),
     Correction(16, "flipped labels that do not count from 0", _may_flip_labels, trait=OTHER_CLASSES),
-    Correction(16, "defaults in GraphML files", _reads_graphml),
     Correction(16, "the lead of a live worker in a plain loop", _is_live_loop),
     Correction(16, "parameter groups", _may_step_by_parameter, only_at_start=True, of_optimizer=True),
     Correction(16, "schedules of the weight decay", _may_have_scheduled_exempt_decay),
     Correction(16, "gradient functions that ignore workers", _may_have_mixed_up_rows),
+    Correction(16, "defaults in GraphML files", lambda c: _reads_graph_file(c, ".graphml")),
+    Correction(16, "invisible edges in DOT files", lambda c: _reads_graph_file(c, ".dot", ".gv")),
 )
 
 

@@ -57,6 +57,7 @@ def read(path: Path, text: str) -> tuple[list[str], list[Edge]]:
     """Parse a DOT file, and return its nodes and edges in the order of their statements.
 
     An edge to or from a group in braces expands to one edge per node. Ports are dropped, and the attribute `dir` is applied.
+    Invisible edges only serve the layout, and are left out.
     """
     first_lines, operators = _scan(path, text)
     graphs = _parse(path, text)
@@ -71,13 +72,7 @@ def read(path: Path, text: str) -> tuple[list[str], list[Edge]]:
         )
     collector = _Collector(first_lines)
     nodes = collector.visit(graphs[0], {"dir": "forward" if "->" in operators else "none"})
-    if hidden := [edge for edge in collector.edges if "invis" in edge.attributes.get("style", "")]:
-        warnings.warn(
-            f"{path}: the edge from {hidden[0].source!r:.40} to {hidden[0].target!r:.40} is invisible, but is read like the "
-            "others. Remove it if it only serves the layout.",
-            stacklevel=2,
-        )
-    return nodes, collector.edges
+    return nodes, [edge for edge in collector.edges if "invis" not in edge.attributes.get("style", "")]
 
 
 def _scan(path: Path, text: str) -> tuple[dict[str, int], dict[str, int]]:

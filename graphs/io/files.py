@@ -1,5 +1,6 @@
 """Topologies from files: edge lists, GraphML, GML, DOT, adjacency and mixing matrices."""
 
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -35,6 +36,7 @@ def from_file(
     columns: Sequence[str] | None = None,
     threshold: float = 0.0,
     key: str | None = None,
+    adjacency: bool = False,
 ) -> Topology:
     """Read a topology from a file, in the format that its suffix indicates.
 
@@ -43,7 +45,7 @@ def from_file(
     | .graphml, .gml | read by networkx; direction, labels, coordinates, `length` and `weight` are kept |
     | .npy, .npz, .mtx, .pt, .json | a matrix (NumPy, SciPy, Matrix Market, PyTorch, lists) or a stack, see `from_adjacency` |
     | .csv, .tsv, .txt, .edges, .edgelist, also compressed | one edge a line, or a matrix |
-    | .dot, .gv | Graphviz's DOT, parsed by pydot; nodes, edges, `dir` and `weight` are kept |
+    | .dot, .gv | Graphviz's DOT, parsed by pydot; nodes, visible edges, `dir` and `weight` are kept |
     | .adjlist | a worker and its neighbours in each line |
 
     A text file is accepted only if one format explains all its lines and columns. Otherwise a `ValueError` names the first place
@@ -78,6 +80,8 @@ def from_file(
         threshold: edges whose weight is smaller in size are dropped. If some of the others are negligible, as a solver's noise
             is, a logged warning suggests a threshold.
         key: the name of the matrix in a .json, .npz or .pt file that holds several.
+        adjacency: read a directed matrix whose rows or columns sum to 1 as edges from i to j, and drop its values. Otherwise it
+            is a mixing matrix, in which j sends to i, and only `given` takes it.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -89,6 +93,8 @@ def from_file(
     path = Path(path).expanduser()
     topology, is_matrix, sheet = _read(path, n, directed, renumber, matrix, key=key, **form)
     topology = review_weights(topology, threshold, is_matrix, str(path))
+    if adjacency and reverses_links(topology):
+        topology = dataclasses.replace(topology, weights=None)
     if is_reporting():  # str(topology) computes the connected components, so avoid it otherwise
         shown = Topology(topology.n, topology.edge_index.flip(0)) if reverses_links(topology) else topology
         notes = [describe_sums(topology), f"read as {str(shown).removeprefix('Topology: ')}"]
@@ -104,8 +110,8 @@ def from_file(
     return topology
 
 
-def count_workers(path: str | Path, threshold: float = 0.0, **options: Any) -> int:
-    """Return the n of `from_file` with these arguments, without logging or reporting. `threshold` does not change it."""
+def count_workers(path: str | Path, threshold: float = 0.0, adjacency: bool = False, **options: Any) -> int:
+    """Return the n of `from_file` with these arguments, without logging or reporting. The two named ones do not change it."""
     return _read(Path(path).expanduser(), **options).topology.n
 
 

@@ -63,13 +63,13 @@ def reverses_links(topology: Topology) -> bool:
     return not torch.equal(orient_by_weights(topology, W), topology.edge_index)
 
 
-def warn_of_reversed_links(topology: Topology) -> None:
-    """Log a warning if a weight rule is about to turn the links of a mixing matrix around."""
+def refuse_reversed_links(topology: Topology) -> None:
+    """Raise ValueError if a weight rule would turn the links of a mixing matrix around."""
     if reverses_links(topology):
-        log.warning(
-            "A weight rule reads the entry [i, j] as an edge from i to j, which is right for an adjacency matrix. If this is a "
-            "mixing matrix, in which j sends to i, the rule reverses the links. Then use weights=given or "
-            "graphs.given(topology), or give the rule W.T != 0 without its diagonal."
+        raise ValueError(
+            "The topology is from a directed mixing matrix, whose entry [i, j] means that j sends to i, but a weight rule "
+            "would reverse these links. Use weights=given or graphs.given(topology), or give the rule W.T != 0 without its "
+            "diagonal. If i sends to j, pass W != 0, or read the file with adjacency=True."
         )
 
 

@@ -31,6 +31,7 @@ def images(
     split_seed: int = 0,
     *,
     encoding: str | None = None,
+    merge_subfolders: bool = False,
     **run: Any,
 ) -> Supervised:
     """Create a classification task from a folder of images.
@@ -41,12 +42,14 @@ def images(
     The test images are in the first of test/, val/, valid/ and validation/ that has the classes of train/, as subfolders or in
     a file such as Tiny ImageNet's val_annotations.txt. Without such a folder, the fraction `test` is held out.
 
+    If all folders have the same subfolders, these may be the classes. Then ValueError is raised, unless `merge_subfolders`.
+
     Hidden files and files without the suffix of an image are ignored. An image that cannot be read raises ValueError.
     """
     folder = existing(path, "folder")
     if size < 1:
         raise ValueError(f"task.size must be at least 1 pixel, got {size}")
-    training, testing, notes = _find_images(folder, encoding)
+    training, testing, notes = _find_images(folder, encoding, merge_subfolders)
     if not training:
         raise ValueError(f"{path} has no images in subfolders. Use one subfolder per class, as in {path}/cat/1.png.")
     files = training + testing
@@ -65,7 +68,7 @@ def images(
     return task
 
 
-def _find_images(folder: Path, encoding: str | None) -> tuple[Labelled, Labelled, list[str]]:
+def _find_images(folder: Path, encoding: str | None, merge_subfolders: bool) -> tuple[Labelled, Labelled, list[str]]:
     """Return the training images, the test images (empty without a test folder), and notes for the report."""
     # Descend through wrapper folders, such as an unpacked archive or a lone train/.
     while len(inner := _subfolders(folder)) == 1 and _subfolders(inner[0]):
@@ -75,10 +78,10 @@ def _find_images(folder: Path, encoding: str | None) -> tuple[Labelled, Labelled
         for name in (TRAIN, *TESTS)
     )
     if len(train) != 1 or not any(test_folders) or not _subfolders(train[0]):
-        _warn_of_nested_classes(folder)
+        _check_nested_classes(folder, merge_subfolders)
         return _by_subfolder(folder), [], []
     root = _unwrap(train[0])
-    _warn_of_nested_classes(root)
+    _check_nested_classes(root, merge_subfolders)
     training = _by_subfolder(root)
     notes = []
     classes = {label for _, label in training}
@@ -99,17 +102,16 @@ def _unwrap(folder: Path) -> Path:
     return inner if _subfolders(folder) == [inner] and _subfolders(inner) else folder
 
 
-def _warn_of_nested_classes(folder: Path) -> None:
-    """Warn if all folders of classes have the same subfolders, as those of domains or clients do."""
+def _check_nested_classes(folder: Path, merge_subfolders: bool) -> None:
+    """Raise ValueError if all folders of classes have the same subfolders, as those of domains or clients do."""
     classes = _subfolders(folder)
     inner = {tuple(part.name for part in _subfolders(each)) for each in classes}
-    if len(classes) > 1 and len(inner) == 1 and len(names := inner.pop()) > 1:
-        text = (
-            f"The folders in {folder} count as {samples.describe_classes([each.name for each in classes])}, but all have the "
+    if not merge_subfolders and len(classes) > 1 and len(inner) == 1 and len(names := inner.pop()) > 1:
+        raise ValueError(
+            f"The folders in {folder} would be {samples.describe_classes([each.name for each in classes])}, but all have the "
             f"same subfolders, such as {names[0]}/ and {names[1]}/. If those are the classes, set task.path to one folder, merge "
-            "the folders, or name them train/ and test/."
+            "the folders, or name them train/ and test/. Otherwise set +task.merge_subfolders=true."
         )
-        log.warning(Caveat(text, "the classes of the images may be domains, clients or splits"))
 
 
 def _subfolders(folder: Path) -> list[Path]:

@@ -1,5 +1,6 @@
 """A resumed run gets the data that it had, or is refused."""
 
+import warnings
 from functools import partial
 
 import networkx as nx
@@ -7,6 +8,7 @@ import pytest
 import torch
 
 import experiments
+import graphs
 from experiments.data.pyg import node_partition
 
 pytestmark = pytest.mark.integration
@@ -48,3 +50,22 @@ def test_cut_checkpoint_names_the_previous_one(tmp_path):
     (folder / "checkpoint.pt").write_bytes((folder / "checkpoint.pt").read_bytes()[:100])
     with pytest.raises(ValueError, match="Copy the previous one, checkpoint.1.pt"):
         run(rounds=4, resume=folder)
+
+
+@pytest.mark.parametrize(
+    ("chords", "rule", "is_reversed"), [([], "auto", True), ([(0, 2)], "push", True), ([(0, 2)], "auto", False)]
+)
+def test_run_on_the_reversed_links_of_a_mixing_matrix_resumes(tmp_path, monkeypatch, chords, rule, is_reversed):
+    graph = graphs.from_edges([(0, 1), (1, 2), (2, 3), (3, 0), *chords], directed=True)
+    torch.save(graphs.push(graph).to_dense(), tmp_path / "W.pt")
+    options = {"task": "quadratic", "topology": "file", "topology.path": str(tmp_path / "W.pt"), "algorithm": "sgp"}
+    run = partial(experiments.run, n=4, weights=rule, checkpoint_every=2, folder=tmp_path, progress=False, **options)
+    if is_reversed:
+        with pytest.raises(ValueError, match="reverse these links"):
+            run(rounds=2)
+    with monkeypatch.context() as former, warnings.catch_warnings(action="ignore"):
+        former.setattr("graphs.mixing.weights.refuse_reversed_links", lambda topology: None)
+        whole, half = run(rounds=4), run(rounds=2)
+        former.undo()
+        assert torch.equal(run(rounds=4, resume=half.folder).models, whole.models)
+        assert run(rounds=4, weights="given", faults="kill")["round"] == 4

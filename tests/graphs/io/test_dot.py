@@ -45,9 +45,9 @@ def test_default_weights_apply_to_later_edges(file):
     assert graphs.given(topology).to_dense()[1].tolist() == [0.25, 0.25, 0.5]
 
 
-def test_invisible_dot_edge_warns(file):
-    with pytest.warns(UserWarning, match="from 'a' to 'b' is invisible"):
-        graphs.from_file(file("graph { a -- b [style=invis] }"))
+def test_invisible_dot_edge_is_no_link(file):
+    topology = graphs.from_file(file("graph { a -- b; b -- c; a -- c [style=invis]; c -- d [style=invis] }"))
+    assert (list(topology.edges), topology.names) == ([(0, 1), (1, 2)], ("a", "b", "c", "d"))
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def test_images_of_16_bits_say_how_many_levels_they_keep(largest, levels, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("folders", "classes", "warns"),
+    ("folders", "classes", "is_ambiguous"),
     [
         ("photo/cat photo/dog sketch/cat sketch/dog", ("photo", "sketch"), True),
         ("train/cat train/dog dev/cat dev/dog", ("dev", "train"), True),
@@ -87,6 +87,7 @@ def test_images_of_16_bits_say_how_many_levels_they_keep(largest, levels, tmp_pa
         ("seg_train/seg_train/cat seg_train/seg_train/dog seg_test/seg_test/cat", ("cat", "dog"), False),
     ],
 )
-def test_classes_with_the_same_subfolders_get_a_caveat(folders, classes, warns, tmp_path, caplog):
-    assert read_folders(tmp_path, folders).class_names == classes
-    assert ("same subfolders" in caplog.text) == warns
+def test_classes_with_the_same_subfolders_need_a_confirmation(folders, classes, is_ambiguous, tmp_path):
+    with pytest.raises(ValueError, match="same subfolders.*merge_subfolders") if is_ambiguous else nullcontext():
+        assert read_folders(tmp_path, folders).class_names == classes
+    assert images(str(tmp_path), n=2, size=4, merge_subfolders=True).class_names == classes
