@@ -1,4 +1,4 @@
-# Next-character prediction on any text in UTF-8, a file or a folder of them: gossip-sgd train task=text task.path=FILE
+# Next-character prediction on any text, a file or a folder of them: gossip-sgd train task=text task.path=FILE
 defaults:
   - model: gpt
   - _self_

@@ -51,7 +51,7 @@ def load(
     """
     y = torch.from_numpy(checked(labels, n, 0)[0])
     try:
-        data = _parse(decode(existing(path), encoding, "partition.")[0])
+        data = _parse(decode(existing(path), encoding, "+partition.")[0])
         parts = tuple(torch.tensor(part) for part in data["workers"])
         if not parts or any(part.ndim != 1 for part in parts):
             raise ValueError("each worker must have a list of sample indices")

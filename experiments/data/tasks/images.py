@@ -133,7 +133,7 @@ def _by_subfolder(folder: Path) -> Labelled:
 
 def _by_annotation(folder: Path, encoding: str | None) -> Labelled:
     """Label a folder's images from its *annotations.txt files, whose lines begin with a file name and a class."""
-    texts = (delimited.decode(file, encoding, "task.")[0] for file in folder.glob("*annotations.txt"))
+    texts = (delimited.decode(file, encoding, "+task.")[0] for file in folder.glob("*annotations.txt"))
     lines = (line for text in texts for line in text.split("\n"))
     labels = {cells[0]: cells[1] for line in lines if len(cells := line.split()) > 1}
     return [(file, labels[file.name]) for file in _image_files(folder) if file.name in labels] if labels else []

@@ -60,7 +60,7 @@ def text_files(path: str) -> list[Path]:
 def read(path: Path, encoding: str | None = None) -> str:
     """Read a text file, which may be compressed."""
     pieces = []
-    for piece in read_pieces(existing(path), 1 << 20, encoding, "task."):
+    for piece in read_pieces(existing(path), 1 << 20, encoding, "+task."):
         _check_size(path, (len(pieces) << 20) + len(piece))
         pieces.append(piece)
     return "".join(pieces)
