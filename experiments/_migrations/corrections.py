@@ -22,7 +22,7 @@ from experiments._migrations.classes import (
     SAMPLING_CLIENTS,
     TRACKERS,
 )
-from experiments._migrations.upgrade import is_walk, may_have_batchnorm
+from experiments._migrations.upgrade import may_have_batchnorm
 from experiments.data.traits import (
     _AUXILIARY_HEAD,
     _ENCODED_CLASSES,
@@ -49,7 +49,7 @@ from experiments.data.traits import (
     TEST_FILES,
 )
 from experiments.record.provenance.data_traits import Traits
-from experiments.record.provenance.effective import class_of, is_paced_in_lockstep, uses_graph
+from experiments.record.provenance.effective import class_of, is_paced_in_lockstep, is_walk, uses_graph
 from experiments.record.provenance.settings import CONTENT
 from experiments.record.provenance.user_code import is_user_code
 

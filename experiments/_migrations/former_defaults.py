@@ -18,20 +18,23 @@ from experiments._migrations.upgrade import (
     _has_unmarked_statistics,
     counted_idle_workers,
     is_hf_task,
-    is_walk,
     may_have_batchnorm,
     pooled_batchnorm,
 )
 from experiments._overrides import read_key, read_target
 from experiments.config import optional_compressor, own_files
-from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live
+from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live, is_walk
 from experiments.record.provenance.identity import read_origin
+from experiments.record.records import Run
 from experiments.run_config import RunConfig
 
 StoredConfig = Mapping[str, Any]
 DEFAULT_ROUNDS = 300  # as in train.yaml
 HF_DEFAULTS = {"test_rows": "spread", "unlabelled": "auto"}  # the current defaults of the function `hf`
 STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stages, even if no length was given
+
+# Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
+NEEDLESS_OVERRIDES = {"schedule.seed=0", "compressor=identity"}
 
 
 class FormerDefault(NamedTuple):
@@ -238,6 +241,20 @@ def keep_idle_counts(
             config.count_idle = True
 
 
+def keep_statistics(config: RunConfig, record: Run, warn: Callable[[str], object]) -> RunConfig:
+    """Read a list for `task.standardise` as true if the recorded run did so."""
+    former = _ignore_statistics(config)
+    if former is config:
+        return config
+    stored = record.header.get("config", {})
+    given = [text for text in record.status.get("overrides", ()) if read_key(text) == "task.standardise"]
+    kept_before = given and "=[" in given[-1] and stored.get("task", {}).get("standardise") is True
+    if not kept_before and not _ignored_statistics(stored):
+        return config
+    warn("The numbers of task.standardise mean true, as in the release that began this run or sweep.")
+    return former
+
+
 def find_for_run(stored: StoredConfig) -> list[str]:
     """Return the names of the former defaults that a run used, given its stored config."""
     names = []
@@ -263,6 +280,12 @@ def find_for_sweep(headers: Sequence[Mapping[str, Any]]) -> list[str]:
             default.predates(each["config"]) or min(read_origin(each).revisions) < default.revision for each in headers
         )
     ]
+
+
+def list_stored(definition: Mapping[str, Any]) -> list[str]:
+    """Return the names of the former defaults in the content of a sweep.json."""
+    names = definition.get("former_defaults")
+    return [name for name in FORMER_DEFAULTS if isinstance(names, list) and name in names]
 
 
 def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterable[str]) -> RunConfig:

@@ -1,19 +1,14 @@
-"""Notices other data in a resumed run: another partition, or other samples of a task that was built in Python."""
+"""Notices other data in a resumed run, by its hashes, or by what has changed since the release that began it."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from torch import Tensor
-
 from experiments.data import traits
-from experiments.data.supervised.intake import fingerprint
-from experiments.data.supervised.task import Supervised
 from experiments.record.provenance import data_traits
+from experiments.record.provenance.data_digests import PARTITION_DIGEST, digest_data, digest_partition
 from experiments.record.provenance.identity import read_origin
-from experiments.record.provenance.python_objects import hash_tensors
 from experiments.run_config import RunConfig
 
-PARTITION_DIGEST = "partition_digest"  # a header field
 # trait → the revision since which such data are read as they are now, and what has changed
 _CHANGES = {
     traits.SPREAD_TEST_ROWS: (
@@ -42,28 +37,6 @@ _CHANGES = {
         "the run began before 0.8.0, which read the table's first row as its header. To do so, pass header=True",
     ),
 }
-
-
-def _is_opaque(config: RunConfig) -> bool:
-    return list(config["task"] or {}) == ["kind"]
-
-
-def digest_data(config: RunConfig, task: object) -> dict[str, str] | None:
-    """Return hashes of the training set, the test set and the partition, or None if the config describes the task."""
-    if not _is_opaque(config) or not isinstance(task, Supervised):
-        return None
-    digests = {"training set": fingerprint(task.train), "test set": fingerprint(task.test)}
-    if (digest := digest_partition(task)) is not None:
-        digests[f"partition among {task.n} workers"] = digest
-    return digests
-
-
-def digest_partition(task: object) -> str | None:
-    """Return a hash of each worker's samples, or None if the task does not list them."""
-    partition: Any = getattr(task, "partition", None)
-    parts = getattr(partition, "parts", None)
-    is_listed = isinstance(parts, tuple) and all(isinstance(part, Tensor) for part in parts)  # others are too large
-    return hash_tensors(partition.sizes, *partition.parts) if is_listed and hasattr(partition, "sizes") else None
 
 
 def has_other_partition(header: Mapping[str, Any], task: Any) -> bool:

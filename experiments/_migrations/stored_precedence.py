@@ -2,21 +2,21 @@
 
 import contextlib
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from omegaconf import DictConfig, OmegaConf, flag_override
+from omegaconf import DictConfig, flag_override
 
-from experiments._overrides import read_spelling, read_value, strip_plus
 from experiments.config.cli import command_line, precedence
-from experiments.config.cli.precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged, Option
+from experiments.config.cli.precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
 from experiments.config.sweeps.swept_options import mark_swept_options
 from experiments.config.validation.schema import CONF
 from experiments.record import records
 
-_FORMAT_OF_IN_ORDER = 8  # of the records of 0.9.0
+_FORMAT_OF_IN_ORDER = (
+    8  # of the records of 0.9.0, which alone had these rules. Earlier releases had `NAME_RESETS_MODEL`.
+)
 
 
 class Command(NamedTuple):
@@ -49,22 +49,6 @@ def merges_spellings(folder: Path) -> bool:
     return not definition or bool(definition.get("merges_spellings"))
 
 
-def drop_respelled_axes(config: DictConfig) -> None:
-    """Remove the axes of a config's grid that the command sets in another spelling, because Hydra would run both.
-
-    An override without a prefix takes the axis's + or ++, as only the grid may have added that key.
-    """
-    task: Any = OmegaConf.to_container(config.hydra.overrides.task)
-    for key, values in precedence.read_grid(config).items():
-        if key not in map(read_spelling, task) and precedence.replaces_axis(task, key, values):
-            with flag_override(config.hydra.sweeper.params, ["struct", "readonly"], False):
-                del config.hydra.sweeper.params[key]
-            for index, text in enumerate(task):
-                if read_spelling(text) == strip_plus(key):
-                    with flag_override(config.hydra.overrides.task, "readonly", False):
-                        config.hydra.overrides.task[index] = f"{key}={read_value(text)}"
-
-
 def retranslate(command: Command | None, rules: str, config: DictConfig) -> Command | None:
     """Translate a command under `rules`, and put the result into the config from which the sweeper takes its overrides."""
     if command is None or rules == CURRENT:
@@ -77,33 +61,6 @@ def retranslate(command: Command | None, rules: str, config: DictConfig) -> Comm
         config.hydra.overrides.task = [option for option in options if not re.match(r"[+~]*hydra[./]", option)]
     applied = precedence.reset_model(former.overrides) if rules == NAME_RESETS_MODEL else former.overrides
     return Command(command.arguments, former, differs=applied != command.translated.overrides)
-
-
-def protect_grid(command: Command | None, config: DictConfig) -> None:
-    """Remove the options of a recipe file that would give all jobs of a config's grid the same value.
-
-    An override with exactly the grid's key takes the place of that axis in Hydra, so it stays, with a warning.
-    """
-    params = precedence.read_grid(config)
-    grid = [Option(f"{key}={values}") for key, values in params.items()]
-    swept = precedence._find_swept_keys(axis.text for axis in grid)
-    axes = {axis.key: axis.text for axis in grid if axis.key in swept}
-    files = {option.key: option.file for option in command.translated.from_files} if command else {}
-    task: Any = OmegaConf.to_container(config.hydra.overrides.task)
-    kept = []
-    for option in map(Option, task):
-        if option.key in axes and option.key in files:
-            if read_spelling(option.text) not in params:
-                continue
-            warnings.warn(
-                f"The grid's {axes[option.key]} is replaced by {option.text} of recipe={files[option.key]}. To sweep it, "
-                "write it on the command line.",
-                stacklevel=1,
-            )
-        kept.append(option.text)
-    if kept != task:
-        with flag_override(config.hydra.overrides, "readonly", False):
-            config.hydra.overrides.task = kept
 
 
 def report(command: Command | None, definition: Mapping[str, Any], jobs: Sequence[Sequence[str]]) -> None:

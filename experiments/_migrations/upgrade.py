@@ -8,16 +8,13 @@ and no stored file is changed.
 import copy
 import re
 from collections.abc import Mapping
-from functools import cache
-from pathlib import Path
 from typing import Any
 
 from experiments._migrations.changed_defaults import CHANGED_DEFAULTS
-from experiments._migrations.classes import WALKS
 from experiments._migrations.names import rename_targets
-from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live
+from experiments.record.provenance.conf_files import _get_kind, _list_choices, _load_file
+from experiments.record.provenance.effective import IDENTITY, is_simulated_live, is_walk
 
-CONF = Path(__file__).parents[1] / "conf"
 FORMER_HF_OPTIONS = {"test_rows": "last", "unlabelled": None}  # what task=hf did before 0.7.0
 FORMER_EAGER_BYTES = 1 << 16  # clock.eager_bytes of the simulated live clock before 0.10.0
 
@@ -84,20 +81,6 @@ def counted_idle_workers(stored: Mapping[str, Any]) -> bool:
     return is_walk(stored.get("algorithm")) and bool(stored.get("count_idle", True))
 
 
-def is_walk(algorithm: Any) -> bool:
-    """Return whether an algorithm's config names RandomWalk, Walkman or APIBCD, or has their options, as a subclass does.
-
-    >>> is_walk({"_target_": "gossip.Walkman"}), is_walk({"_file_": "my.py:Mine", "models": 2, "jump": 0.0}), is_walk({})
-    (True, True, False)
-    """
-    if not isinstance(algorithm, Mapping):
-        return False
-    name = class_of(algorithm)
-    if name in WALKS or ("dual" in algorithm and "walk" in name.lower()):
-        return True
-    return algorithm.keys() >= {"models", "jump"} or algorithm.keys() >= {"pull", "tokens"}
-
-
 def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
     """Return whether the config's model may have BatchNorm statistics. Most third-party models cannot be ruled out.
 
@@ -124,10 +107,6 @@ def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
         return model["norm"] == "batch"
     kind = str(_get_kind(model))
     return kind.startswith("experiments.data.models.libraries.") or not kind.startswith("experiments.data.")
-
-
-def _get_kind(node: Mapping[str, Any]) -> Any:
-    return node.get("_target_", node.get("kind"))
 
 
 def _share_copies(node: dict[str, Any], groups: Mapping[str, dict[str, Any]]) -> None:
@@ -185,48 +164,6 @@ def _find_source_file(node: Mapping[str, Any], group: str, choice: str | None) -
     return min((file for file in files if _get_kind(file) == _get_kind(node)), key=distance, default={})
 
 
-@cache
-def _list_choices(group: str) -> list[str]:
-    return sorted(path.stem for path in (CONF / group).glob("*.yaml"))
-
-
-@cache
-def _load_file(group: str, name: str) -> dict[str, Any]:
-    """Load a config file, merged with the files that it extends. Its "defaults" become {nested group: default choice}."""
-    from omegaconf import OmegaConf  # here, as a training loop records without it
-
-    content: Any = OmegaConf.to_container(OmegaConf.load(CONF / group / f"{name}.yaml"))
-    if group == "attack":
-        content.pop("count", None)  # a resolved config has `workers` in its place
-    inherited = {}
-    groups = {}
-    for entry in content.get("defaults", ()):
-        if isinstance(entry, dict):
-            groups |= {key.removeprefix("override "): default_choice(choice) for key, choice in entry.items()}
-        elif entry in _list_choices(group):
-            inherited |= _load_file(group, entry)
-            groups |= inherited["defaults"]
-    return inherited | content | {"defaults": {key: choice for key, choice in groups.items() if key.isidentifier()}}
-
-
-@cache
-def list_overridden_groups(recipe: str) -> dict[str, str]:
-    """Return the choices that a built-in recipe makes, as {group: file}."""
-    from omegaconf import OmegaConf
-
-    entries = OmegaConf.load(CONF / "recipe" / f"{recipe}.yaml").defaults
-    return {key.removeprefix("override /"): choice for entry in entries for key, choice in entry.items()}
-
-
-def default_choice(entry: str | None) -> str | None:
-    """Return the config file that an entry of Hydra's defaults list names. For a resolver call, that is its first argument.
-
-    >>> default_choice("ring"), default_choice("${gossip.clock:lockstep,${algorithm},${launch}}")
-    ('ring', 'lockstep')
-    """
-    return entry and re.sub(r"\$\{[\w.]+:(\w+),.*", r"\1", entry)
-
-
 def _resolve_references(value: Any, root: Mapping[str, Any]) -> Any:
     """Return a default value with its interpolations, such as ${seed}, replaced by the values in the config `root`."""
     if isinstance(value, dict):
@@ -240,3 +177,20 @@ def _resolve_references(value: Any, root: Mapping[str, Any]) -> Any:
     for key in reference[1].split("."):
         value = value.get(key) if isinstance(value, Mapping) else None
     return rename_targets(value)
+
+
+def fill_numpy_numbers(node: Any, other: Any) -> Any:
+    """Return a config with the other's number wherever it has only the type of a NumPy scalar, as before format 15."""
+    match node, other:
+        case {"kind": str(kind)}, int() | float() if re.match(r"numpy\.(u?int|u?long|float|bool)", kind):
+            return other
+        case dict(), dict():
+            return {key: fill_numpy_numbers(value, other.get(key)) for key, value in node.items()}
+        case list(), list() if len(node) == len(other):
+            return list(map(fill_numpy_numbers, node, other))
+    return node
+
+
+def restores_former_reading(key: str, saved: Any, current: Any) -> bool:
+    """Return whether a changed option reads the data as the saved run did. Before 0.8.0, more tables seemed to have a header."""
+    return (key, saved, current) == ("task.header", None, True)

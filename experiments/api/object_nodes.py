@@ -105,7 +105,7 @@ def _to_plain(value: Any, annotation: object = None) -> Any:
     node = {"_target_": _find_import_path(type(value))}
     for field in dataclasses.fields(value):
         member = getattr(value, field.name)
-        # Defaults are left out, so that a field of a later release does not change the run's identity.
+        # Defaults are left out, so that a new field does not change the run's identity.
         if field.init and repr(_to_python(member)) != repr(field.default):
             node[field.name] = _to_plain(member, field.type)
     return node

@@ -5,8 +5,8 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments._migrations.upgrade import _list_choices, _load_file, list_overridden_groups
 from experiments._overrides import read_key
+from experiments.record.provenance.conf_files import _list_choices, _load_file, list_overridden_groups
 
 
 def _name_kind(optimizer: Mapping[str, Any]) -> str:

@@ -5,7 +5,7 @@ REORDERED_BATCHES = "reordered_batches"  # the collate function sorts or shuffle
 SPREAD_TEST_ROWS = "spread_test_rows"  # `hf` has taken its test rows from all parts of the data
 DROPPED_UNLABELLED = "dropped_unlabelled"  # `hf` has dropped rows without a label
 CHAT_TEMPLATE = "chat_template"  # the tokenizer's chat template does more than append each turn and its end token
-NO_HEADER = "no_header"  # a table's first row is read as data, where releases before 0.8.0 saw a header
+NO_HEADER = "no_header"  # a table's first row is read as data, and a stored run may have taken it for a header
 MISSING_TARGETS = "missing_targets"  # some of the targets by which the samples are partitioned are NaN
 CACHED_GRAPH = "cached_graph"  # the model of a node task has a layer with cached=True
 SELECTS_ON_TEST = "selects_on_test"  # a node task has val_ metrics, but searches choose by its test metrics

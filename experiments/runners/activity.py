@@ -153,8 +153,8 @@ def with_all_workers_counted(algorithm: gossip.Algorithm) -> gossip.Algorithm:
         return algorithm
     if not isinstance(algorithm, Walk):
         raise gossip.Incompatible(
-            f"count_idle=true is not supported by {type(algorithm).__name__}. It only serves to resume random-walk runs from "
-            "before version 0.5.0. Set count_idle=false."
+            f"count_idle=true is not supported by {type(algorithm).__name__}. It only applies to random walks. "
+            "Set count_idle=false."
         )
     algorithm = copy.copy(algorithm)
     for method in ("select_active_rows", "select_model_rows"):

@@ -58,7 +58,7 @@ def read_progress(config: RunConfig, task: Task) -> Progress | None:
     if (current.n, current.batch, begin) != (saved_n, stages[-1].batch, end):
         stages = [*ended, current]
 
-    # Checkpoints of earlier releases and of live runs lack some of these counts, which are then reconstructed.
+    # A checkpoint, such as that of a live run, may lack some of these counts, which are then reconstructed.
     drawn = [float(stage.steps.mean()) * (stage.batch or (dataset_size or 0) / stage.n) for stage in ended]
     steps = float(np.mean(begin))
     if "steps_taken" in state_dict and any(end):  # count only the steps in which a worker was active
@@ -88,7 +88,7 @@ def _read_checkpoint(folder: Path, config: RunConfig) -> tuple[dict[str, Any], M
         state_dict = checkpoint.read(folder / "checkpoint.pt", lazy=True)
     if state_dict.get("run"):
         return state_dict, state_dict["run"]
-    if not (record := folder / "metrics.jsonl").exists():  # a checkpoint of version 1 does not hold its config
+    if not (record := folder / "metrics.jsonl").exists():
         return state_dict, config
     with record.open(encoding="utf-8") as lines:
         return state_dict, json.loads(lines.readline())["config"]

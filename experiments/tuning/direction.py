@@ -44,7 +44,7 @@ def choose_direction(
 
 
 def _find_stored_direction(metric: str, methods: Collection[Sequence[str]], trials: Collection[str]) -> bool | None:
-    """Return the direction of the methods' latest trial. Before format 4, it followed from the end of the metric's name."""
+    """Return the direction of the methods' latest trial. If it states none, the end of the metric's name decides."""
     for name in reversed(list(trials)):
         match _parse_name(name):
             case [list(options), _, _, str(measured), *rest] if measured == metric:

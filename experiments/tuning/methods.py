@@ -1,6 +1,5 @@
 """Expands the options of `tune` into its methods, under the rules of precedence with which the search began."""
 
-import contextlib
 import itertools
 import logging
 import math
@@ -11,15 +10,16 @@ from typing import Any
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments._migrations import former_searches
 from experiments._overrides import read_key
 from experiments.config import limits
 from experiments.config.cli import command_line, precedence
-from experiments.config.cli.precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
-from experiments.config.options import compose_cached, raise_as_value_error
+from experiments.config.cli.precedence import CURRENT, Arranged
+from experiments.config.options import raise_as_value_error
 from experiments.config.validation.schema import CONF
-from experiments.record.provenance.effective import GRAPH, drop_unused_parts, is_simulated_live
+from experiments.record.provenance.effective import GRAPH, drop_unused_parts
 from experiments.record.provenance.settings import dump
-from experiments.tuning.trials import FORMER_HANDSHAKE, _parse_name, read_trials
+from experiments.tuning.trials import _parse_name, read_trials
 
 log = logging.getLogger(__name__)
 ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
@@ -29,59 +29,16 @@ Methods = dict[str, list[str]]
 
 
 def list_methods(options: Sequence[str], memory: Path | None = None) -> Methods:
-    """Return each method's overrides by its name. `memory` is the file of trials, which an earlier release may have begun."""
+    """Return each method's overrides by its name. `memory` is the file of trials."""
     current, messages = _expand(options, CURRENT)
     trials = [_parse_name(name) for name in read_trials(memory)] if memory else []
     trials = [trial for trial in trials if isinstance(trial[0], list)]
-    stored: dict[str, list[list[str]]] = {IN_ORDER: [], NAME_RESETS_MODEL: []}
-    for overrides, *rest in trials:
-        if any(isinstance(item, dict) and "format" in item for item in rest):  # since 0.9.0
-            stored[IN_ORDER].append(overrides)
-        else:
-            stored[NAME_RESETS_MODEL].append(precedence.reset_model(list(map(str, overrides))))
-    # Trials do not name their rules, so those that explain most of the stored methods apply.
-    chosen = current
-    most = _count_begun(current, [*stored[IN_ORDER], *stored[NAME_RESETS_MODEL]])
-    for rules in filter(stored.get, stored):
-        with contextlib.suppress(ValueError):  # the command was not valid then
-            former, _ = _expand(options, rules)
-            if (count := _count_begun(former, stored[rules])) > most:
-                chosen, most = former, count
+    chosen = former_searches.choose_methods(current, trials, lambda rules: _expand(options, rules)[0])
     if chosen == current:
         precedence.report(messages)
     else:
         precedence.report_former_rules("search", "out")
-    return _keep_former_handshake(chosen, trials)
-
-
-def _keep_former_handshake(methods: Methods, trials: Sequence[list[Any]]) -> Methods:
-    """Give a search of 0.9.0 under the simulated live clock its default, unless it has been continued with today's."""
-    former: list[list[str]] = []
-    later: list[list[str]] = []
-    for options, *rest in trials:
-        match rest:
-            case [*_, {"format": 2}]:
-                former.append(options)
-            case [*_, {"format": _}] if FORMER_HANDSHAKE not in options:
-                later.append(options)
-    if not former:
-        return methods
-    live = {name: options for name, options in methods.items() if _has_default_handshake(options)}
-    if not _count_begun(live, former) or _count_begun(live, later):
-        return methods
-    log.warning(
-        "This search keeps %s, the default of the release that began it. For today's, pass clock.eager_bytes=null.",
-        FORMER_HANDSHAKE,
-    )
-    return methods | {name: [*options, FORMER_HANDSHAKE] for name, options in live.items()}
-
-
-def _has_default_handshake(options: Sequence[str]) -> bool:
-    if any(precedence.Option(text).key == "clock.eager_bytes" for text in options):
-        return False
-    with raise_as_value_error():
-        config: Any = compose_cached(tuple(options))
-    return is_simulated_live(config) and config.clock.get("eager_bytes", 0) is None
+    return former_searches.keep_former_handshake(chosen, trials)
 
 
 def find_repeats(configs: Mapping[str, Mapping[str, Any]], spaces: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
@@ -103,18 +60,6 @@ def find_repeats(configs: Mapping[str, Mapping[str, Any]], spaces: Mapping[str, 
 
 def _get_group(option: str) -> str:
     return re.split("[./]", read_key(option))[0]
-
-
-def _count_begun(methods: Methods, trials: Sequence[Sequence[str]]) -> int:
-    """Count the methods that have a trial. Its options are the method's, followed by its point, and its budget may differ."""
-
-    def without_budget(options: Sequence[str]) -> list[str]:
-        return [option for option in options if not str(option).startswith("budget=")]
-
-    stored = list(map(without_budget, trials))
-    return sum(
-        any(trial[: len(method)] == method for trial in stored) for method in map(without_budget, methods.values())
-    )
 
 
 def _expand(options: Sequence[str], rules: str) -> tuple[Methods, list[Arranged]]:

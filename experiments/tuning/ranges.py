@@ -8,6 +8,7 @@ from typing import Any, TypeGuard
 
 import yaml
 
+from experiments._migrations import former_searches
 from experiments.config import limits
 
 RANGE = re.compile(r"(log)?uniform\(\s*([^,\s]+)\s*,\s*([^,\s]+)\s*\)")
@@ -73,8 +74,8 @@ def _parse_bound(key: Any, text: str) -> float:
 def points(ranges: Mapping[str, Any], trials: int, *, former: bool = False) -> list[dict[str, Any]]:
     """Return the points to try: every combination of the lists, each with as many values of the ranges as `trials` allows.
 
-    One range is cut into equal steps. Several ranges are covered by `sobol_places`, or with `former` by the sequence that
-    releases before 0.7.0 used.
+    One range is cut into equal steps. Several ranges are covered by `sobol_places`, or with `former` by the sequence that a
+    stored search may have used.
 
     >>> [round(point["lr"], 3) for point in points({"lr": (0.001, 1.0, True)}, 4)]
     [0.001, 0.01, 0.1, 1.0]
@@ -91,7 +92,7 @@ def points(ranges: Mapping[str, Any], trials: int, *, former: bool = False) -> l
     if len(spans) == 1:
         places = [[k / (count - 1)] for k in range(count)]
     elif former:
-        places = _former_places(count, len(spans))
+        places = former_searches.list_clustered_places(count, len(spans))
     else:
         places = sobol_places(count, len(spans))
     range_points = [{key: value_at(span, u) for (key, span), u in zip(spans.items(), place)} for place in places]
@@ -114,14 +115,6 @@ def sobol_places(count: int, dimensions: int) -> list[list[float]]:
     # A shift by thirds keeps the outermost points about equally far from both ends, for every m.
     shifts = [(1 + axis % 2) / 3 for axis in range(dimensions)]
     return ((sequence[:count] + shifts) % 1).tolist()
-
-
-def _former_places(count: int, dimensions: int) -> list[list[float]]:
-    """Return the points used before 0.7.0, an additive recurrence (Roberts 2018). The first few dozen cluster along axes."""
-    root = 2.0
-    for _ in range(60):  # the root of x^(d + 1) = x + 1
-        root = (1 + root) ** (1 / (dimensions + 1))
-    return [[(0.5 + (k + 1) * root ** -(i + 1)) % 1 for i in range(dimensions)] for k in range(count)]
 
 
 def value_at(span: tuple[float, float, bool], u: float) -> float:

@@ -55,7 +55,7 @@ class Recipes:
         if path.exists() and (earlier := self._read_method(path)) != method:
             self._move_aside(path, [option for option in earlier or () if option not in method])
         text = yaml.safe_dump(options, allow_unicode=True)
-        if search.caveats or not path.exists() or path.read_bytes() != text.encode():  # an earlier release's file stays
+        if search.caveats or not path.exists() or path.read_bytes() != text.encode():
             path.write_text(search.format_comments() + text, encoding="utf-8")
 
         distinctive = set()  # the runs of another method may be in the folder that the file's name would give

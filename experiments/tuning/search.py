@@ -8,6 +8,7 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from experiments._migrations import former_searches
 from experiments.config.cli.precedence import reset_model
 from experiments.config.options import compose_cached, make_config
 from experiments.config.sweeps.swept_options import has_option
@@ -99,11 +100,11 @@ def _keeps_stored_points(
 ) -> str:
     """Return the release before which a search began if it continues with the points of that time, and else ""."""
     if sampler != "local" and has_former_points(tuner, method, space, trials):
-        return "0.7.0"
+        return former_searches.FIRST_WITH_SOBOL
     if sampler == "even" and _has_more_stored(
         tuner, method, space, ranges.points(space, trials), spread_points(space, trials)
     ):
-        return "0.9.0"
+        return former_searches.FIRST_WITH_SPREAD
     return ""
 
 
@@ -114,7 +115,7 @@ def _normalise_all(method: Sequence[str], space: Mapping[str, Values], points: S
 
 
 def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int) -> bool:
-    """Return whether a release before 0.7.0 began this search, so that it continues with the points of that release.
+    """Return whether this search began with clustered points, so that it continues with them.
 
     The file of trials does not name its sampler, and the two samplers can share points after rounding to integers. So the
     sampler with more stored points is taken.

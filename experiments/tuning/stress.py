@@ -14,6 +14,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from experiments._migrations import former_searches
 from experiments.tuning.halving import Point, Trial, Tuner, words
 from experiments.tuning.local import broke_down, find_breakdown_limit
 from experiments.tuning.ranges import Values, is_number, round_within
@@ -58,8 +59,8 @@ def stress_rates(
     Args:
         trials: from `search`, the chosen one first.
         space: as given to `search`.
-        confirm: whether a costly step back needs a breakdown in a full run. By default it does, unless a release before 0.10.0
-            has begun the search.
+        confirm: whether a costly step back needs a breakdown in a full run. By default it does, unless the search
+            began without that.
     """
     chosen = trial = trials[0]
     rates = _find_rates(chosen.point, space)
@@ -109,7 +110,7 @@ def stress_rates(
 
 
 def _began_without_confirming(tuner: Tuner, method: Sequence[str]) -> bool:
-    return bool(tuner.trials._list_metrics_before(3, [method]))
+    return bool(tuner.trials._list_metrics_before(former_searches.CONFIRMING, [method]))
 
 
 def _is_costly(tuner: Tuner, tuned: float, lowered: float) -> bool:

@@ -1,9 +1,7 @@
 """Stores the trials of the tuner and the studies in a file, with one JSON line [name, result] per trial.
 
 A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …, "format": 4}.
-The identity is the lookup key. Format 3 adds "caveats" there if the trial gave any, and its stress tests confirm a breakdown.
-Format 4 adds "maximize", the direction of the search, to the trials of a `Tuner`.
-0.9.0 wrote format 2, and earlier releases none. Before 0.6.0, the list ended with the digests of the user's code.
+The identity is the lookup key. A trial that gave "caveats" has them there too, and that of a `Tuner` has "maximize".
 """
 
 import contextlib
@@ -13,20 +11,18 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from experiments._migrations import former_defaults
+from experiments._migrations import former_searches
 from experiments._migrations.corrections import (
     REVISION,
     _find_possible_corrections,
     describe_corrections,
     find_corrections,
 )
-from experiments._migrations.upgrade import FORMER_EAGER_BYTES
 from experiments.record.provenance.data_traits import Traits
 from experiments.record.provenance.identity import compute_identity, find_origin
 from experiments.record.provenance.settings import dump, flatten_config
 
 FORMAT = 4
-FORMER_HANDSHAKE = f"clock.eager_bytes={FORMER_EAGER_BYTES}"  # the default of format 2, whose trials do not list it
 
 
 class _Doubted(float):
@@ -100,7 +96,7 @@ def _list_code(config: Mapping[str, Any]) -> set[str]:
 class Trials:
     """The trials in a file, by their identity.
 
-    A trial from an earlier release has no identity. It is found by its arguments, unless its method may have changed since.
+    A trial without an identity is found by its arguments, unless its method may have changed since.
 
     Args:
         find_traits: returns the traits of a trial's data, which may show that a correction does not affect it.
@@ -137,7 +133,7 @@ class Trials:
         return key.identity in self._results
 
     def get(self, key: TrialKey) -> Any:
-        """Return a trial's result, or None. A trial from an earlier release is only found after `key in trials`."""
+        """Return a trial's result, or None. A trial with another identity or none is only found after `key in trials`."""
         return self._results.get(key.identity)
 
     def list_options(self) -> list[list[str]]:
@@ -147,7 +143,7 @@ class Trials:
 
     def list_metrics(self, methods: Collection[Sequence[str]], only_unversioned: bool = False) -> list[str]:
         """Return the metric of each stored trial of the tuner that has all options of one of `methods`, oldest first."""
-        return self._list_metrics_before(2 if only_unversioned else math.inf, methods)
+        return self._list_metrics_before(former_searches.VERSIONED if only_unversioned else math.inf, methods)
 
     def _list_metrics_before(self, format: float, methods: Collection[Sequence[str]]) -> list[str]:
         metrics = []
@@ -156,7 +152,7 @@ class Trials:
                 case [*_, {"format": int(stored)}] if stored >= format:
                     pass
                 case [list(options), _, _, str(metric), *_]:
-                    if any(set(method) <= {*map(str, options), FORMER_HANDSHAKE} for method in methods):
+                    if any(set(method) <= {*map(str, options), former_searches.FORMER_HANDSHAKE} for method in methods):
                         metrics.append(metric)
         return metrics
 
@@ -175,7 +171,7 @@ class Trials:
         add_trial(self.path, name, result)
 
     def _reuse_legacy_trial(self, key: TrialKey) -> None:
-        """Reuse an earlier release's trial with the same arguments, if its result is still valid."""
+        """Reuse a stored trial with the same arguments, if its result is still valid."""
         for revision, identity in key.former_identities:
             if identity in self._results:
                 if reason := self._explain_corrections(key, revision):
@@ -189,19 +185,14 @@ class Trials:
                 "your data, code or config files have changed since, or the library has corrected a result"
             )
             return
-        arguments = json.loads(json.dumps(key.arguments))
         code = set().union(*map(_list_code, key.configs))
-        for items, result in self._former:
-            digests = items[len(arguments) :]
-            if items[: len(arguments)] != arguments or not all(isinstance(d, str) and d in code for d in digests):
-                continue
-            if reason := self._explain_corrections(key, 0) or _explain_former_defaults(key):
+        for result in former_searches.find_unidentified(self._former, key.arguments, code)[:1]:
+            if reason := self._explain_corrections(key, 0) or former_searches.explain_defaults(key.configs):
                 self._add_outdated_reason(reason)
             elif key.has_files:  # so that a later edit is noticed
                 self.add(key, result)
             else:
                 self._results[key.identity] = result
-            return
 
     def _explain_corrections(self, key: TrialKey, since: int) -> str:
         """Name the corrections after a revision that affect a trial, or return "" if there are none."""
@@ -218,15 +209,8 @@ class Trials:
 
 
 def _parse_name(name: Any) -> list[Any]:
-    """Parse a trial's name into a list. A plain string, as the studies of earlier releases wrote, becomes a single item."""
+    """Parse a trial's name into a list. A plain string becomes a single item."""
     with contextlib.suppress(ValueError, TypeError):
         if isinstance(items := json.loads(name), list) and items:
             return items
     return [name]
-
-
-def _explain_former_defaults(key: TrialKey) -> str:
-    """Return why the options of a trial may have given another result in an earlier release, or "" if they did not."""
-    if any(map(former_defaults.may_have_differed, key.configs)):
-        return "they come from an earlier release, in which these options may have had another meaning"
-    return ""

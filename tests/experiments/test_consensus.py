@@ -11,6 +11,7 @@ from matplotlib.figure import Figure
 import gossip
 import graphs
 from experiments import _consensus_rows, consensus
+from experiments._migrations.former_records import upgrade_header
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.config.validation.schema import CONF
@@ -91,7 +92,7 @@ def test_fedavg_has_no_gap_even_in_an_older_record(train):
     header = train("algorithm=fedavg").header
     assert [header[key] for key in ("mixing", "spectral_gap", "effective_gap")] == [None] * 3
     assert header["own_mixing"] is False  # the config already tells
-    assert records.fields_of(header | {"format": 6, "spectral_gap": 0.05})["spectral_gap"] is None
+    assert records.fields_of(upgrade_header(header | {"format": 6, "spectral_gap": 0.05}))["spectral_gap"] is None
 
 
 @pytest.mark.parametrize("faults", ["kill", "cut faults.round=1 faults.until=3", "drop"])

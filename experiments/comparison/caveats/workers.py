@@ -3,6 +3,7 @@
 from collections import Counter
 from statistics import fmean
 
+from experiments._migrations.former_runs import shows_only_present_workers
 from experiments.comparison.caveats.notes import Groups
 from experiments.comparison.curves import reached, value
 from experiments.comparison.note import Note
@@ -11,7 +12,6 @@ from experiments.comparison.readings import end, select
 from experiments.comparison.selection import labels
 from experiments.record.evaluation.keys import MISSING
 from experiments.record.provenance.effective import uses_graph
-from experiments.record.provenance.settings import dump
 from experiments.record.records import Run
 
 _HUB = 2  # the factor by which a hub's degree exceeds the mean, and its row's imbalance that of another row
@@ -30,21 +30,16 @@ def find_missing_workers(groups: Groups, measures: Measures) -> dict[str, str]:
 
 def _count_missing(run: Run, measures: Measures) -> float:
     """Return the most workers that are missing in any evaluation behind the run's cells."""
-    is_former = MISSING not in run.columns and "workers" in run.columns and not _has_kills(run)
-    if MISSING not in run.columns and not is_former:
+    if MISSING not in run.columns and not shows_only_present_workers(run):
         return 0
     until = end(run, measures.at)
     read = [at for key in measures.ys for at in select(run, key, until, measures.last).tolist()]
     if read and measures.target is not None:
         read.append(reached(run, measures.ys[0], measures.target, measures.at))
-    if is_former:  # a record from before 0.20.0 has only the present workers
+    if MISSING not in run.columns:
         n = run.config.get("n", 0)
         return max((n - (value(run, "workers", at) or n) for at in read), default=0)
     return max((value(run, MISSING, at) or 0 for at in read), default=0)
-
-
-def _has_kills(run: Run) -> bool:
-    return "Kill" in dump(run.config.get("faults"))
 
 
 def find_hubs(groups: Groups, measures: Measures) -> dict[str, str]:

@@ -99,7 +99,7 @@ def _list_hashes(run: Run) -> dict[Any, Any]:
 
 
 def _list_pythons(runs: list[Run], hashes: list[dict[Any, Any]]) -> list[str]:
-    """Return the version of each run. A record before format 13 has none, unless it shares a hash with a later one."""
+    """Return the version of each run. A record that names none has none, unless it shares a hash with one that does."""
     stated = [str(run.header.get(_PYTHON, "")) for run in runs]
     known = {dump(value): python for python, found in zip(stated, hashes) if python for value in found.values()}
     known.pop(dump({"code": None}), None)  # of a class without methods

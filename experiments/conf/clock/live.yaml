@@ -6,4 +6,4 @@ kind: live  # identifies this choice; leave it as it is
 reweight: false  # scale steps by mean steps / own steps, so that the data of fast workers do not count more
 consensus: null  # rounds of gossip at the end; null: until the disagreement is down to 1 %, or none with a budget
 pace: null       # the minimum seconds per step, as one value or one per worker; it emulates slow machines on one host
-eager_bytes: null  # simulated messages above this size need a handshake; null: 4 MiB, as in real workers; 65536 before 0.10.0
+eager_bytes: null  # simulated messages above this size need a handshake; null: 4 MiB, as in real workers

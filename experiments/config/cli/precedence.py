@@ -24,10 +24,10 @@ from experiments.config import epochs
 from experiments.run_config import GROUPS
 
 log = logging.getLogger(__name__)
-# sweep.json stores these names.
+# sweep.json stores these names. `experiments._migrations.stored_precedence` chooses among them.
 CURRENT = "command_line_wins"
-IN_ORDER = "in_order"  # 0.9.0
-NAME_RESETS_MODEL = "name_resets_model"  # before 0.9.0
+IN_ORDER = "in_order"
+NAME_RESETS_MODEL = "name_resets_model"
 RULES = (CURRENT, IN_ORDER, NAME_RESETS_MODEL)
 _MODEL = "task.model"
 _MAPPING = re.compile(r"(\w+\()*\{")  # also in choice(…)

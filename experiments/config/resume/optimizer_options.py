@@ -10,9 +10,10 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments._migrations.upgrade import _list_choices, upgrade_config
+from experiments._migrations.upgrade import upgrade_config
 from experiments._overrides import read_path
 from experiments.record.files import printable
+from experiments.record.provenance.conf_files import _list_choices
 from experiments.record.provenance.config_diff import _find_choice
 from experiments.record.provenance.settings import decode, flatten_config, format_override
 from gossip.utils.once import warn_once

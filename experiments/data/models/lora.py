@@ -43,7 +43,7 @@ def with_lora(model: nn.Module | Callable[[], nn.Module], lora: Lora) -> nn.Modu
     A weight W (k, m) is frozen and acts as W + (α / r) B A, with trainable A (r, m) and B (k, r). B begins at zero.
     With the field `freeze_a`, A keeps its random values (FFA-LoRA: Sun et al. 2024, arXiv 2403.12313). The average of the
     workers' B then gives the average of their updates B A. A head that was built for the task is trained in full.
-    If the factory is called with `trains_head=False`, only the heads of transformers models are trained, as in version 0.6.0.
+    If the factory is called with `trains_head=False`, only the heads of transformers models are trained.
     """
     if lora is None:
         return model

@@ -40,7 +40,7 @@ def load(
     """Load a partition from a file, for partition=file. `seed` has no effect, and the hash of the labels is optional.
 
     The file may also map each client to its sample indices, in JSON or as a Python dict: {"0": [0, 4], "1": [1, 5]}. Worker i is
-    the i-th client in numeric order. With `relabelled`, an earlier release read other labels from the same data, so that
+    the i-th client in numeric order. With `relabelled`, a stored run may have read other labels from the same data, so that
     another hash only causes a warning. `hint` is added to the error for other data.
 
     >>> import tempfile; from experiments.data.partition import dirichlet
@@ -65,7 +65,7 @@ def load(
     if relabelled and count == len(y) and digest != _digest(y):
         warnings.warn(
             Caveat(
-                f"{path} was saved for other labels. Earlier releases misread the labels under this collate_fn, so the partition "
+                f"{path} was saved for other labels. They may have been misread under this collate_fn, so the partition "
                 "may lack the skew that it was saved with. It is used as it is. To get that skew, save the partition again.",
                 "the partition may lack the skew that it was saved with",
             ),
@@ -83,7 +83,7 @@ def with_traits(run: dict[str, Any], traits: Collection[str]) -> dict[str, Any]:
     """Return a task's options, with a hint for `load` if the `traits` of its data may explain why a stored partition differs."""
     if NO_HEADER not in traits or getattr(run.get("partition"), "func", None) is not load:
         return run
-    hint = "The table's first row is read as data. If a release before 0.8.0 saved the partition, set task.header=true."
+    hint = "The table's first row is read as data. If the partition took it for a header, set task.header=true."
     return run | {"partition": partial(run["partition"], hint=hint)}
 
 

@@ -62,7 +62,7 @@ class ChatTemplate:
 
     Attributes:
         is_incremental: whether each turn of the chats given to `check_increments` only appends text up to an end token.
-            Releases before 0.8.0 relied on that, so their runs on such chats need no correction.
+            Stored runs on such chats need no correction.
     """
 
     def __init__(self, tokenizer: Any) -> None:

@@ -29,18 +29,6 @@ REPORTED = {
     "is_reported": True
 }  # the `extra` of a log record that must not become a note, as the job reports it itself
 _MOST_NAMES = 4
-# Formats 7 and 8 marked no caveats. A note of theirs that has one of these phrases gets its first sentence as its caveat.
-_FORMER_CAVEATS = (
-    "waiting for replies",
-    "beyond the stability limit",
-    "is not keeping the workers' models in sync",
-    "tuned not for this run",
-    "the recipe was never tuned",
-    "never reaches its peak",
-    "ended before its first exchange",
-    "ended at chance",
-    "forced although incompatible",
-)
 
 
 class _MarkedText(str):
@@ -207,7 +195,7 @@ def _name_jobs(jobs: Sequence[Sequence[str]], others: Sequence[Sequence[str]]) -
 
 
 def read_notes(header: Mapping[str, Any], status: Mapping[str, Any]) -> list[Note]:
-    """Return the notes of a record. Before format 7 there was at most one, in the header.
+    """Return the notes of a record. If its status has none, they are one text in the header.
 
     Raises:
         ValueError: the notes are malformed.
@@ -217,17 +205,10 @@ def read_notes(header: Mapping[str, Any], status: Mapping[str, Any]) -> list[Not
     entries = status["notes"]
     if not isinstance(entries, list) or not all(map(_is_note, entries)):
         raise ValueError(f"notes must be a list of objects with text, kind, level and tune, got {entries!r:.40}")
-    if header.get("format") in (7, 8):
-        entries = list(map(_add_former_caveat, entries))
     return [
         Note(_mark(entry["text"], entry.get("caveat", "")), entry["kind"], entry["level"], tuple(entry["tune"]))
         for entry in entries
     ]
-
-
-def _add_former_caveat(entry: dict[str, Any]) -> dict[str, Any]:
-    is_caveat = any(phrase in entry["text"] for phrase in _FORMER_CAVEATS)
-    return {"caveat": entry["text"].partition(". ")[0], **entry} if is_caveat else entry
 
 
 def _is_note(entry: Any) -> bool:

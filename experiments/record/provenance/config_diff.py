@@ -5,7 +5,8 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from experiments._migrations.upgrade import _get_kind, _list_choices, _load_file, upgrade_config
+from experiments._migrations.upgrade import upgrade_config
+from experiments.record.provenance.conf_files import _get_kind, _list_choices, _load_file
 from experiments.record.provenance.effective import is_simulated_live
 from experiments.record.provenance.settings import encode, extract_setting, flatten_config, format_override
 from experiments.run_config import GROUPS

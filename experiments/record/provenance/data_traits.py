@@ -1,4 +1,4 @@
-"""Facts about a task's data that its config cannot tell, and that decide whether an earlier release read them in another way.
+"""Facts about a task's data that its config cannot tell, and that decide whether a correction affects its runs.
 
 A task lists them in its attribute `data_traits`, and a record in the header field of that name. None means that they are unknown.
 `experiments.data.traits` has their names.
@@ -22,7 +22,7 @@ from experiments.record.provenance.effective import class_of
 from experiments.record.provenance.settings import dump
 
 Traits = Collection[str] | None
-_FOUND_LATER = (*_OF_MODELS, *_OF_TARGETS, *OF_INPUTS)  # earlier releases did not look for these traits
+_FOUND_LATER = (*_OF_MODELS, *_OF_TARGETS, *OF_INPUTS)  # a record that lists other traits may still have these
 
 
 def get_traits(task: object) -> Traits:

@@ -111,7 +111,7 @@ def enter_phase(phase: str) -> None:
 def read_seconds(status: Mapping[str, object], trained: float = 0.0) -> dict[str, float]:
     """Return the seconds of each phase from a run.json, with at least `trained` seconds of training.
 
-    A killed run has not stored its last seconds, and a record before format 9 has none.
+    A killed run has not stored its last seconds, and a record may have none.
 
     Raises:
         ValueError: they are malformed.

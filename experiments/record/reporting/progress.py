@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from experiments._migrations.personalization import is_personalized
 from experiments.record import lock, records
 from experiments.record.evaluation.directions import Directions
 from experiments.record.evaluation.divergence import find_final_values
 from experiments.record.evaluation.keys import tuning_metric
 from experiments.record.files import parse_json_object, read_regular_file
 from experiments.record.provenance.data_traits import Traits
-from experiments.record.provenance.personalization import is_personalized
 from experiments.record.provenance.settings import decode
 from experiments.record.selection import list_selectable
 

@@ -7,8 +7,8 @@ model, for 16 workers on the ring and the torus (`experiments.studies.tune`). A 
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from experiments._migrations.upgrade import _list_choices, _load_file, list_overridden_groups
 from experiments.record.names import graph_name
+from experiments.record.provenance.conf_files import _list_choices, _load_file, list_overridden_groups
 from experiments.record.provenance.effective import class_of, drop_unused_parts
 from experiments.record.provenance.settings import flatten_config, format_override
 from experiments.record.reporting.description import name_task

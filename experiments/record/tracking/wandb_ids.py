@@ -77,7 +77,7 @@ def find_online_id(config: Mapping[str, Any], folder: Path) -> str | None:
     for source in sources:
         if stored := read_stored_id(source):
             return stored
-        if files := sorted(source.glob("wandb/run-*/run-*.wandb")):  # of earlier releases
+        if files := sorted(source.glob("wandb/run-*/run-*.wandb")):
             return files[-1].stem.removeprefix("run-")
     return None
 

@@ -17,7 +17,7 @@ from experiments.studies.benchmark.entries import CEILING
 from experiments.studies.benchmark.protocol import Scenario
 from experiments.studies.benchmark.setups import COLUMNS
 
-FORMAT = 2  # format 1 ends with `scores`
+FORMAT = 2  # a line of the first format ends with `scores`
 COSTS = {"epoch": "epochs", "megabytes": "MB sent", "simulated": "seconds"}
 
 

@@ -167,7 +167,7 @@ class ResumingScheduler(FollowingScheduler):
             group["lr"] = group["lr"].fill_(rate) if isinstance(group["lr"], Tensor) else rate
 
     def _has_left_start(self) -> bool:
-        """Return whether this worker has stepped and its rates are not the initial ones, as after loading a state of 0.4.0."""
+        """Return whether this worker has stepped and its rates are not the initial ones."""
         return self._has_stepped() and any(
             group["lr"] != group.get("initial_lr", group["lr"]) for group in self._groups
         )
@@ -234,7 +234,7 @@ class Followers:
         if is_same and has_same_count and math.isfinite(min(final_steps)):  # They do not depend on the length.
             scale = 1.0
         is_disturbed = self.capture()["is_disturbed"]
-        is_unknown = not self._saved  # Up to version 8, a checkpoint does not describe its schedules.
+        is_unknown = not self._saved  # A checkpoint may not describe its schedules.
         if is_unknown:
             is_same = is_disturbed = True
             scale = 1.0

@@ -9,6 +9,7 @@ import torch
 
 import gossip
 import graphs
+from experiments._migrations.former_records import upgrade_header
 from experiments.comparison.comparison import compare
 from experiments.config import options
 from experiments.config.sweeps import sweep
@@ -160,7 +161,7 @@ def test_a_record_has_gamma_gap_and_the_users_commit(tmp_path, monkeypatch):
         ]
         newer = ("gamma", "spectral_gap", "effective_gap", "user_git")
         former = {key: value for key, value in run.header.items() if key not in newer}
-        assert records.fields_of(former | {"format": 2}) == {
+        assert records.fields_of(upgrade_header(former | {"format": 2})) == {
             "gamma": None,
             "spectral_gap": pytest.approx(gap),
             "effective_gap": None,

@@ -7,13 +7,13 @@ import pytest
 
 import gossip
 from experiments import train, tune
+from experiments._migrations.personalization import is_personalized
 from experiments.compare import compare
 from experiments.comparison.html_page import page
 from experiments.comparison.tables.table import best
 from experiments.config.options import make_config
 from experiments.jobs.job import objective
 from experiments.record import records, writing
-from experiments.record.provenance.personalization import is_personalized
 from experiments.record.reporting import progress
 
 AVERAGE, LOCAL = "eval/average/accuracy", "eval/mean/local_accuracy"

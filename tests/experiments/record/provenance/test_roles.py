@@ -5,8 +5,8 @@ import yaml
 
 from experiments._migrations.added_options import NEWER_KEYS
 from experiments._migrations.changed_defaults import CHANGED_DEFAULTS
-from experiments._migrations.upgrade import CONF
 from experiments.record.provenance import roles
+from experiments.record.provenance.conf_files import CONF
 from experiments.run_config import RunConfig
 
 DEFAULTS = yaml.safe_load((CONF / "train.yaml").read_text())

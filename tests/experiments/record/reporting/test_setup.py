@@ -12,12 +12,12 @@ import experiments
 import gossip
 import graphs
 from experiments import schedulers, train
-from experiments._migrations.upgrade import _load_file
 from experiments.config.options import make_config
 from experiments.config.validation.schema import CONF
 from experiments.data.tasks.linear import least_squares
 from experiments.data.tasks.quadratic import quadratic
 from experiments.record import records
+from experiments.record.provenance.conf_files import _load_file
 from experiments.record.reporting.setup import format_setup, format_shared_setup
 
 QUIET = {"rounds": 2, "folder": None, "progress": False}
