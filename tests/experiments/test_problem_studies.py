@@ -83,6 +83,8 @@ def test_a_run_has_the_models_and_metrics_of_its_numpy_twin(form, setting):
     assert_same(found.models, expected.models)
     for ours, theirs in zip(found.rows, expected.rows, strict=True):
         keys = [key for key in theirs if key.startswith("eval/") and (form != "no_loss" or key.endswith("size"))]
+        if "weight_decay" in options:  # only a Problem's gradient counts it, as test_optimum.py checks
+            keys = [key for key in keys if not key.endswith("gradient_norm")]
         assert_same([ours[key] for key in keys], [theirs[key] for key in keys])
 
 
@@ -141,7 +143,7 @@ def test_processes_have_the_models_and_metrics_of_one(form, method, launch):
     expected = run(make(form), **METHODS[method])
     assert_same(models[-1], expected.models)
     for key in filter(lambda key: key.startswith("eval/") or key == "gradients", expected.rows[-1]):
-        assert_same(record.rows[-1][key], expected[key])
+        assert_same(record.rows[-1][key], expected.rows[-1][key])
 
 
 @pytest.mark.slow
