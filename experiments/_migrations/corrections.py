@@ -443,6 +443,11 @@ def _may_have_mixed_up_rows(config: Config) -> bool:
     return bool(class_of(config.get("task"))) and is_user_code(config["task"]) and (has_processes or has_own_steps)
 
 
+def _subclasses_walk(config: Config) -> bool:
+    algorithm = _get_part(config, "algorithm")
+    return is_walk(algorithm) and not _is_built_in(algorithm) and not config.get("count_idle")
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
@@ -524,6 +529,7 @@ CORRECTIONS = (
     Correction(16, "gradient functions that ignore workers", _may_have_mixed_up_rows),
     Correction(16, "defaults in GraphML files", lambda c: _reads_graph_file(c, ".graphml")),
     Correction(16, "invisible edges in DOT files", lambda c: _reads_graph_file(c, ".dot", ".gv")),
+    Correction(16, "the idle workers of a random walk's subclass", _subclasses_walk),
 )
 
 
