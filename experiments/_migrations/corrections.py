@@ -381,6 +381,12 @@ def _may_be_asynchronous_server(config: Config) -> bool:
     return may_be_server and class_of(_get_part(config, "clock")) == "Asynchronous"
 
 
+def _may_evaluate_asynchronous_server(config: Config) -> bool:
+    algorithm = _get_part(config, "algorithm")
+    is_adpsgd = class_of(algorithm) == "adpsgd" and not is_user_code(algorithm)  # a function of `experiments`
+    return _may_be_asynchronous_server(config) and not is_adpsgd
+
+
 def _may_decay_on_asynchronous_server(config: Config) -> bool:
     return _may_be_asynchronous_server(config) and config.get("n") != 1 and _may_decay(config)
 
@@ -511,7 +517,7 @@ CORRECTIONS = (
     Correction(
         15, "the meaning of suboptimality, distance and train_… under an attack", _may_have_measured_attackers_data
     ),
-    Correction(16, "the evaluated model of the asynchronous parameter server", _may_be_asynchronous_server),
+    Correction(16, "the evaluated model of the asynchronous parameter server", _may_evaluate_asynchronous_server),
     Correction(
         16,
         "the optimum under a weight decay, a prox or FedAvg's weights",

@@ -32,6 +32,7 @@ gossip.Timeline.report = functools.wraps(gossip.Timeline.report)(lambda self: ""
 for cls, members in defined:
     for name, member in members.items():
         is_own = hasattr(member, "__get__") or not name.startswith("_")
+        is_own &= name not in ("__dict__", "__weakref__")  # dataclass removes them from a class that it gives slots
         if is_own and not isinstance(member, dataclasses.Field) and vars(cls).get(name) is not member:
             print("replaced:", cls.__name__, name)
 """
