@@ -39,7 +39,11 @@ def test_the_command_resumes(stored, tmp_path, release, name):
     words = [*runs.commands(release)[name], f"rounds={runs.END}", f"resume={stored[release] / name}"]
     end = runs.command(tmp_path / "run", *words)
     assert end.isnan().any(1).sum() == name.endswith("absent")  # the row of a dead worker
-    assert_close(end, torch.load(stored[release] / "commands.ends")[name], equal_nan=True)
+    expected = torch.load(stored[release] / "commands.ends")[name]
+    first = int(
+        name == "allreduce-asynchronous"
+    )  # row 0 is the server's model, where these releases had worker 0's copy
+    assert_close(end[first:], expected[first:], equal_nan=True)
 
 
 @pytest.mark.integration
