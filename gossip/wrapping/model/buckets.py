@@ -1,6 +1,5 @@
 """Buckets by layer: the exchange of the last layers starts while the backward pass still works on the first ones."""
 
-import logging
 import weakref
 from collections.abc import Iterable
 from functools import partial
@@ -24,7 +23,6 @@ from gossip.wrapping.model.parameters import is_sharded, is_torch_optimizer, num
 from gossip.wrapping.model.writes import apply_write, distance, sketch
 from graphs import Incompatible, static
 
-log = logging.getLogger("gossip")
 _ALL_BUCKETS: "weakref.WeakSet[Buckets]" = weakref.WeakSet()
 
 
@@ -84,13 +82,6 @@ class Buckets:
         self._sent = 0
         self.next_step = 1  # the local step that the next backward pass is for
         self.local_steps = 1  # buckets are for the last step of each round
-        if not is_torch_optimizer(row.optimizer):
-            log.warning(
-                "With buckets=%d, %s.step() is called once for each bucket. The result differs if it counts its calls or uses "
-                "a norm over all parameters. In that case, leave buckets out.",
-                count,
-                type(row.optimizer).__name__,
-            )
         _ALL_BUCKETS.add(self)
         ref = weakref.ref(self)
         for p in row.params:
@@ -297,6 +288,15 @@ def _split_into_buckets(sizes: list[int], count: int) -> list[tuple[slice, slice
             stop = start
             last = i
     return buckets
+
+
+def refuse_stepping_in_parts(optimizer: torch.optim.Optimizer) -> None:
+    """Raise `Incompatible` unless the optimizer is known to give the same result if it is stepped once for each bucket."""
+    if not is_torch_optimizer(optimizer):
+        raise Incompatible(
+            f"With buckets, {type(optimizer).__name__}.step() is called once for each bucket, which changes the result if it "
+            "counts its calls or uses a norm over all parameters. Set buckets=1, or pass force=True if it does neither."
+        )
 
 
 def refuse_whole_rows(algorithm: Algorithm) -> None:

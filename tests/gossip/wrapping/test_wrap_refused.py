@@ -9,6 +9,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.optim import SGD, Adam, SparseAdam
 
 import gossip
+import graphs
 from gossip.wrapping.model.row_state import tensors_outside_row
 from tests.support.single_worker import ONE, net, trained
 from tests.support.single_worker import alone as alone  # a fixture
@@ -141,9 +142,19 @@ def test_optimizer_that_caches_parameter_references_trains(alone):
         for make in (Keeper, SGD):
             model = net(dtype)
             inner = make(model.parameters(), lr=0.05)
-            trained(model, gossip.wrap(inner, algorithm, ONE, transport=alone, buckets=buckets), 4)
+            trained(model, gossip.wrap(inner, algorithm, ONE, transport=alone, buckets=buckets, force=True), 4)
             ends.append(model[0].weight)
         torch.testing.assert_close(*ends)
+
+
+def test_buckets_refuse_an_optimizer_whose_step_may_not_be_split(alone):
+    class Counting(SGD):
+        def step(self, closure=None):
+            self.param_groups[0]["lr"] /= 2
+            return super().step(closure)
+
+    with pytest.raises(graphs.Incompatible, match="Counting.step.*buckets=1.*force=True"):
+        gossip.wrap(Counting(net().parameters()), gossip.DPSGD(), ONE, transport=alone, buckets=2)
 
 
 @pytest.mark.parametrize(

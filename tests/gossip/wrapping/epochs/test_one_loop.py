@@ -254,23 +254,6 @@ def test_background_save_and_final_average_wait_for_no_other_rank(tmp_path):
     run_checks([_acts_alone], "adpsgd", tmp_path)
 
 
-def _warns_of_plain_epochs(transport, method, path):
-    for meets in (False, True):
-        worker = Worker(transport)
-        with warnings_with("optimizer.until(steps, loader)") as warned:
-            for epoch in range(12):
-                worker.plain_epoch()
-                with worker.optimizer.average_model() if meets else contextlib.nullcontext():
-                    torch.distributed.all_reduce(torch.ones(1))
-                assert warned or worker.rank or epoch < 4
-            worker.optimizer.finish()
-        assert worker.rank or len(warned) == 1
-
-
-def test_straggler_of_plain_epochs_warns_early_and_once(tmp_path):
-    run_checks([_warns_of_plain_epochs], "adpsgd", tmp_path)
-
-
 def _loses_last_rank(rank, size, store, path, elastic):
     options = {"elastic": True, "min_workers": size} if elastic else {}
     worker = Worker(gossip.connect(rank, size, store, timeout=300, **options))

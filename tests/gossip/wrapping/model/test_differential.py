@@ -164,7 +164,9 @@ def plain(case, seed):
 
 def wrapped(case, seed, transport):
     model, inner = made(case, seed)
-    optimizer = gossip.wrap(inner, ALGORITHMS[case.algorithm], W, transport=transport, model=model, **case.options)
+    optimizer = gossip.wrap(
+        inner, ALGORITHMS[case.algorithm], W, transport=transport, model=model, force=True, **case.options
+    )
     try:
         loop(case, model, optimizer, transport.rank)
     except RuntimeError as error:

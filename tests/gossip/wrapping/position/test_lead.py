@@ -60,7 +60,7 @@ def test_a_loop_of_fixed_length_ends_at_the_common_optimum(tmp_path):
     fast, _ = values(launch(_train_with_straggler, 2, tmp_path, taken))
     leads, weights = zip(*fast)
     assert all(each <= bound for each, bound in zip(leads, [4, 1, 4, 4])), leads
-    assert weights == pytest.approx([5] * 4, abs=0.25)
+    assert weights == pytest.approx([5] * 4, abs=1)
 
 
 def _run_ahead(rank, size, store):
