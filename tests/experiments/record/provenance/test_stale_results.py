@@ -198,7 +198,7 @@ def test_study_reuses_cached_results_until_data_changes():
         ("objective=samples task/model=resnet task.model.norm=batch", 1),
         ("algorithm=fedavg task/model=resnet task.model.norm=batch", 1),
         ("algorithm=fedavg optimizer=adam", 0),
-        ("algorithm=fedavg optimizer._target_=schedulefree.AdamWScheduleFree", 3),
+        ("algorithm=fedavg optimizer._target_=schedulefree.AdamWScheduleFree", 4),
         ("task=python task.path=mine.py partition=dirichlet", 2),
         ("task=python task.path=mine.py partition=iid", 0),
         ("task=csv task.path=a.tsv task.target=y", 1),
