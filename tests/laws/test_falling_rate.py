@@ -1,4 +1,5 @@
-"""When the learning rate drops a thousandfold at the optimum, an exact method stays there, unless it is listed here."""
+"""When the learning rate drops a thousandfold at the optimum, an exact method stays there, unless it is listed here
+or has `rescale=False`."""
 
 import functools
 
@@ -38,7 +39,8 @@ def test_an_exact_method_stays_at_the_optimum_when_the_rate_drops(name):
     assert any(error < REACHED for error in errors)
     factor = 1e-3
     worst = max(next(errors) for _ in range(3))
-    if type(algorithm).__name__ in LEAVES and not getattr(algorithm, "rescale", False):
+    rescale = getattr(algorithm, "rescale", None)
+    if rescale is False or (type(algorithm).__name__ in LEAVES and not rescale):
         assert worst > 1e-3
     else:
         assert worst < 100 * REACHED

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gossip.compress.coding.codes import Codes, Form
-from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_back, working_dtype
+from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_back, two_norms, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
 from gossip.compress.coding.tiles import Buffers, Tile, buckets, cached, empty_rows, is_long, tile_height, tile_width
 
@@ -104,7 +104,7 @@ def _round(part: Tensor, base: int, width: float, span: Tensor, codes: Tensor) -
         return
 
     # span = Δ · size, where Δ = μ · min(width · size · ‖x‖₂² / ‖x‖₁², 2)
-    ratio = torch.linalg.vector_norm(part, dim=-1, keepdim=True).div_(span.clamp(min=tiny))  # ‖x‖₂ / ‖x‖₁
+    ratio = two_norms(part).unsqueeze(-1).div_(span.clamp(min=tiny))  # ‖x‖₂ / ‖x‖₁
     span.mul_(ratio.square_().mul_(width * size).clamp_(width, 2))  # squares may have underflowed
 
     # code = ⌊x / Δ + base / 2⌋, within 0 … base − 1. The conversion to integers rounds down.

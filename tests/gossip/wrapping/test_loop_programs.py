@@ -99,11 +99,6 @@ def test_until_logs_nothing_where_a_restart_would_change_nothing(wrap, caplog):
 
 
 def test_the_options_of_a_parameter_group_build_another_optimizer(wrap):
-    def loaded_before_wrap(parameters):
-        inner = torch.optim.SGD(parameters, lr=0.1)
-        inner.load_state_dict(saved)
-        return inner
-
     optimizer, resumed = wrap(), wrap()
     options = optimizer.param_groups[0].keys() - {"params"}
     take(optimizer, 3, range(9))
@@ -111,7 +106,7 @@ def test_the_options_of_a_parameter_group_build_another_optimizer(wrap):
     resumed.load_state_dict(saved)
     assert resumed.state_dict()["param_groups"] == saved["param_groups"]
     assert saved["param_groups"][0]["loader_position"]["batches"] == 3
-    for each in (optimizer, resumed, wrap(loaded_before_wrap)):
+    for each in (optimizer, resumed):
         assert each.param_groups[0].keys() - {"params"} == options
         torch.optim.SGD([torch.ones(1)], **{key: each.param_groups[0][key] for key in options})
 

@@ -70,7 +70,7 @@ def _wrapped(rank, transport, options):
     """The options that go with all others are given to every pair."""
     model = Model(rank)
     connection = {"process_group": dist.new_group(range(N))} if "process_group" in options else {"transport": transport}
-    options = options | connection | {"model": model, "seed": 5, "force": True, "broadcast": False}
+    options = options | connection | {"model": model, "seed": 5, "force": True, "broadcast": False, "max_lead": 2}
     model.mark += rank
     return model, gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), graphs.path(N), **options)
 
@@ -126,7 +126,7 @@ def results(tmp_path_factory):
 
 def test_option_pairs_cover_all_wrap_options():
     assert set(OPTIONS) == {name for name, feature in FEATURES.items() if feature.wrap} - {"lockstep"}
-    go_with_all = {"model", "seed", "force", "broadcast", "transport", "timeout"}
+    go_with_all = {"model", "seed", "force", "broadcast", "transport", "timeout", "max_lead"}
     assert set(WrapKeywords.__annotations__) - go_with_all == set(OPTIONS) - {"live"}
 
 

@@ -190,6 +190,7 @@ OPTIONS = {
     "force": wrapped(DPSGD, force=True),
     "clock": live(DPSGD),
     "reweight": live(CHOCO, reweight=True),
+    "max_lead": live(DPSGD, max_lead=None),
     "on_loss": wrapped(DPSGD, on_loss="continue"),
 }
 CASES = selected(
