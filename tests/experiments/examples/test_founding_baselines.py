@@ -49,11 +49,10 @@ def test_refused_pair_is_incompatible(here, tmp_path):  # noqa: F811
     assert statuses == ["done", "incompatible", "done"]
 
 
-@pytest.mark.parametrize("own", [None, "mine", "dcd_psgd"])
-def test_name_in_python_still_selects_the_recipe_or_the_users_file(tmp_path, own):
+@pytest.mark.parametrize("own", [None, "mine"])
+def test_name_in_python_selects_the_recipe_beside_the_users_files(tmp_path, own):
     (tmp_path / "algorithm").mkdir()
     (tmp_path / "algorithm" / f"{own}.yaml").write_text("_target_: gossip.SGP\noptimizer: ${optimizer}")
     options = {"hydra.searchpath": [f"file://{tmp_path}"]} if own else {}
     run = experiments.run(task="quadratic", algorithm="dcd_psgd", rounds=1, folder=tmp_path, progress=False, **options)
-    expected = (None, "gossip.SGP") if own == "dcd_psgd" else ("dcd_psgd", "gossip.EFDPSGD")
-    assert (run.config["recipe"], run.config["algorithm"]["_target_"]) == expected
+    assert (run.config["recipe"], run.config["algorithm"]["_target_"]) == ("dcd_psgd", "gossip.EFDPSGD")

@@ -54,7 +54,7 @@ def test_other_content_problem_or_solver_gets_its_own_optimum(tmp_path, monkeypa
 def test_files_that_are_read_together_share_their_width(tmp_path):
     (tmp_path / "test").write_text("1 0:2 11:3\n")
     for paths in [("data",), ("data", "test"), ("test", "data")] * 2:
-        for found, parsed in zip(libsvm.read(*paths), libsvm._parse(*paths), strict=True):
+        for found, parsed in zip(libsvm.read(*paths), libsvm._parse(paths, None), strict=True):
             assert (type(found), found.shape, (found != parsed).sum()) == (type(parsed), parsed.shape, 0)
 
 

@@ -12,11 +12,11 @@ from PIL import Image
 from torch import nn
 
 from experiments import export, train
+from experiments._migrations.former_defaults import keep_statistics
 from experiments._migrations.upgrade import upgrade_config
 from experiments.config.checkpoint_config import apply_options
 from experiments.config.options import make_config
 from experiments.config.resolving import resolve_config
-from experiments.config.resume.resuming import _keep_statistics
 from experiments.data import models
 from experiments.data.export.preprocessing import _describe_images
 from experiments.data.supervised.samples import Samples
@@ -85,7 +85,7 @@ def test_a_continued_run_keeps_the_meaning_of_its_numbers(stored, typed, used):
     record = SimpleNamespace(
         header={"config": {"task": task | stored}}, status={"overrides": [f"task.standardise={typed}"]}
     )
-    assert _keep_statistics({"task": task}, record)["task"]["standardise"] == used
+    assert keep_statistics({"task": task}, record, print)["task"]["standardise"] == used
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,9 @@ def test_note_of_format_6_is_migrated(tmp_path, fields, expected):
 
 @pytest.mark.parametrize("notes", ["text", ["text"], [{"text": 1, "kind": "", "level": "note"}]])
 def test_malformed_notes_are_refused(tmp_path, notes):
-    writing.Writer(tmp_path, writing.make_header({}), notes=notes).finish()
+    writing.Writer(tmp_path, writing.make_header({})).finish()
+    status = tmp_path / records.RUN
+    status.write_text(json.dumps(json.loads(status.read_text()) | {"notes": notes}))
     with pytest.raises(ValueError, match="notes must be a list"):
         records.read(tmp_path)
 
