@@ -72,7 +72,7 @@ class GradientWatch:
             if self._reads_workers or workers.tolist() == self._everyone:
                 return gradient(x, workers, step)
             if self._reads_workers is None:
-                reads = _Reads(workers)
+                reads = Reads(workers)
                 try:
                     with reads:
                         result = gradient(x, workers, step)
@@ -134,7 +134,7 @@ def _describe_call(x: Tensor, workers: Tensor, step: int | Tensor) -> str:
     )
 
 
-class _Reads(TorchFunctionMode):
+class Reads(TorchFunctionMode):
     """Records whether a tensor's values are read, other than by TorchScript or in another thread.
 
     A subclass of Tensor would miss `torch.func`, and fail in `torch.compile`.

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.clocks.gradient import embed_rows
-from gossip.clocks.gradient_watch import TaskGradient
+from gossip.clocks.gradient_watch import Reads, TaskGradient
 from gossip.clocks.rounds import checked_gradient
 from gossip.network.network import Network
 
@@ -73,12 +73,14 @@ class ActiveRowsGradient:
         if len(rows) == len(workers) or self._needs_all_rows is False:
             return call(gradient, x, workers[rows], step)
         if self._needs_all_rows is None:
-            watched = workers[rows].as_subclass(_WatchedWorkers)
+            active = workers[rows]
+            reads = Reads(active)
             try:
-                result = checked_gradient(gradient, x, watched, step)
+                with reads:
+                    result = checked_gradient(gradient, x, active, step)
             except RuntimeError, ValueError, IndexError, AssertionError:
                 result = None  # an error with another cause is raised again by the call with all rows
-            self._needs_all_rows = result is None or not watched.was_read
+            self._needs_all_rows = result is None or not reads.was_read
             if not self._needs_all_rows:
                 return result
         if isinstance(step, Tensor):
@@ -90,22 +92,3 @@ class ActiveRowsGradient:
         if losses.ndim:
             losses = losses[rows]
         return result[0][rows], losses
-
-
-class _WatchedWorkers(Tensor):
-    """A tensor of worker ids that records whether its values were read, as opposed to only its shape."""
-
-    was_read = False
-    _OF_SHAPE = (Tensor.__len__, Tensor.size, Tensor.numel, Tensor.dim, Tensor.shape.__get__)  # pyrefly: ignore
-
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        def unwrap(value: Any) -> Any:
-            if type(value) in (tuple, list):
-                return type(value)(map(unwrap, value))
-            if not isinstance(value, cls):
-                return value
-            value.was_read |= func not in cls._OF_SHAPE
-            return value.as_subclass(Tensor)
-
-        return func(*unwrap(args), **{key: unwrap(value) for key, value in (kwargs or {}).items()})

@@ -182,6 +182,7 @@ def _child(function, rank, size, store, args, writer) -> None:
     torch.set_num_threads(1)
     seed_generators()
     warnings.simplefilter("error")
+    warnings.filterwarnings("ignore", "Failing to pass a value to the 'type_params'")  # as in pyproject.toml
     failed = False
     try:
         result = function(rank, size, store, *args), None

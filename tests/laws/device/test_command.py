@@ -50,6 +50,7 @@ TEXT = "task.path=text.txt task.context=8 task.test_samples=8"
 TOKENS = "task.path=tokens task.context=8 task.test_samples=8"
 # Options that a choice needs, or that make it small. Paths are relative to the folder of `write_inputs`.
 NEEDS = {
+    "faults=pause": "cost=lan",
     "task=arrays": "task.path=data.npz",
     "task=cifar10": "task.path=. task/model=cnn",
     "task=csv": "task.path=data.csv task.target=y",
