@@ -294,6 +294,19 @@ def test_a_resume_may_be_longer_and_have_another_batch_or_library(wrap, caplog):
     resume(wrap, epochs=2, max_steps=9, batch_size=16, sizes=(1, 2))
     assert column("round") == [1, 2, 3]
     assert "continues with batch_size=16 instead of 8" in caplog.text
+    assert records.read("run").config["batch_size"] == 16
+
+
+@pytest.mark.parametrize("logs", [False, True])
+def test_a_finished_run_that_starts_again_with_another_batch_keeps_its_label(wrap, logs):
+    resume(wrap, batch_size=8)
+    optimizer, _ = wrap()
+    gossip.load("run.pt", optimizer)
+    with experiments.Recorder(optimizer, "run", batch_size=16) as record:
+        if logs:
+            record.log({"accuracy": 1.0})
+    run = records.read("run")
+    assert (run.config["batch_size"], run.status["status"], column("round")) == (8, "done", [1])
 
 
 def _log_inside_average(rank, size, store, folder):
