@@ -49,6 +49,8 @@ def _train_with_straggler(rank, size, store, taken):
             leads.append(int(counts[rank] - counts[1 - rank]))
             if index == 50:
                 optimizer.consensus_distance()
+                edge = optimizer.live.edges[1 - rank]
+                until(lambda edge=edge: edge.peer_pace.steps != lead.IN_MEETING)  # its note may be on the way
         optimizer.finish()
         results.append((max(leads), x.item()))
     gossip.disconnect()
