@@ -1,4 +1,4 @@
-"""Under AllReduce, a scheduler that one rank skips after an overflow is reported."""
+"""Under AllReduce and with `rescale`, a scheduler that one rank skips after an overflow is reported."""
 
 import logging
 from logging.handlers import BufferingHandler
@@ -40,6 +40,7 @@ def train(transport, algorithm, decides_together):
 def three_loops(rank, size, store):
     transport = gossip.connect(rank, size, store)
     cases = [(gossip.AllReduce(), False), (gossip.AllReduce(), True), (gossip.DPSGD(), False)]
+    cases += [(gossip.EXTRA(), False), (gossip.EXTRA(), True)]
     results = [train(transport, *case) for case in cases]
     gossip.disconnect()
     return results
@@ -47,8 +48,9 @@ def three_loops(rank, size, store):
 
 @pytest.mark.integration
 def test_different_learning_rates_are_reported_once_where_replicas_drift_apart(tmp_path):
-    (distance, warnings), together, (_, dpsgd_warnings) = values(launch(three_loops, 2, tmp_path))[0]
+    (distance, warnings), together, (_, dpsgd_warnings), *extra = values(launch(three_loops, 2, tmp_path))[0]
     assert distance > 0
     assert warnings == 1
     assert together == (0, 0)
     assert dpsgd_warnings == 0
+    assert [count for _, count in extra] == [1, 0]
