@@ -22,7 +22,7 @@ from experiments._migrations.upgrade import (
     pooled_batchnorm,
 )
 from experiments._overrides import read_key, read_target
-from experiments.config import optional_compressor, own_files
+from experiments.config import optional_compressor, own_files, recipe_rate
 from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live, is_walk
 from experiments.record.provenance.identity import read_origin
 from experiments.record.records import Run
@@ -32,6 +32,7 @@ StoredConfig = Mapping[str, Any]
 DEFAULT_ROUNDS = 300  # as in train.yaml
 HF_DEFAULTS = {"test_rows": "spread", "unlabelled": "auto"}  # the current defaults of the function `hf`
 STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stages, even if no length was given
+ANY_OPTIMIZER = "recipe_rate_for_any_optimizer"  # a recipe gave its rate to other kinds of optimizers too
 
 # Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
 NEEDLESS_OVERRIDES = {"schedule.seed=0", "compressor=identity"}
@@ -46,6 +47,7 @@ class FormerDefault(NamedTuple):
         shown_by: returns whether a stored run used this default, because it came from such a release or was resumed from one.
         restore: applies this default to a current config.
         revision: the first revision without this default, or 0 if only `predates` can tell.
+        concerns: returns whether a stored config from before `revision` makes its sweep keep this default.
     """
 
     options: tuple[str, ...]
@@ -53,6 +55,7 @@ class FormerDefault(NamedTuple):
     shown_by: Callable[[StoredConfig], bool]
     restore: Callable[[RunConfig], RunConfig]
     revision: int = 0
+    concerns: Callable[[StoredConfig], bool] = lambda stored: True
 
 
 def _reset_schedule_seed(config: RunConfig) -> RunConfig:
@@ -106,6 +109,11 @@ def _ignore_statistics(config: RunConfig) -> RunConfig:
 
 def _names_recipe_fedavg(stored: StoredConfig) -> bool:
     return stored.get("recipe") == "fedavg"
+
+
+def _had_rate_of_other_kind(stored: StoredConfig) -> bool:
+    recipe = RENAMED_FEDAVG if _names_recipe_fedavg(stored) else stored.get("recipe")
+    return recipe_rate.has_rate_of_other_kind(recipe, stored.get("optimizer"))
 
 
 def _make_hf_default(key: str) -> FormerDefault:
@@ -185,6 +193,14 @@ FORMER_DEFAULTS = {
         predates=_names_recipe_fedavg,
         shown_by=_names_recipe_fedavg,
         restore=lambda config: {**config, "recipe": "fedavg"} if config.get("recipe") == RENAMED_FEDAVG else config,
+    ),
+    ANY_OPTIMIZER: FormerDefault(  # before 0.21.0. Other options may refer to the rate, so `sweep.resolve_job` restores it
+        options=(),
+        predates=lambda stored: False,
+        shown_by=lambda stored: False,  # a resumed run has the rate of its checkpoint
+        restore=lambda config: config,
+        revision=16,
+        concerns=_had_rate_of_other_kind,
     ),
     "statistics_mean_true": FormerDefault(  # before 0.10.0
         options=(),
@@ -277,7 +293,9 @@ def find_for_sweep(headers: Sequence[Mapping[str, Any]]) -> list[str]:
         name
         for name, default in FORMER_DEFAULTS.items()
         if any(
-            default.predates(each["config"]) or min(read_origin(each).revisions) < default.revision for each in headers
+            default.predates(each["config"])
+            or (min(read_origin(each).revisions) < default.revision and default.concerns(each["config"]))
+            for each in headers
         )
     ]
 

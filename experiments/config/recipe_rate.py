@@ -21,6 +21,11 @@ def _has_foreign_rate(recipe: Any, optimizer: Any, given: Sequence[str]) -> bool
     keys = {read_key(each) for each in given if "lr" not in each.partition("={")[2]}
     if "optimizer.lr" in keys or keys.isdisjoint(("optimizer", "optimizer._target_")):
         return False
+    return has_rate_of_other_kind(recipe, optimizer)
+
+
+def has_rate_of_other_kind(recipe: Any, optimizer: Any) -> bool:
+    """Return whether an optimizer has the rate that a built-in recipe sets for another kind."""
     if recipe not in _list_choices("recipe") or not isinstance(optimizer, Mapping):
         return False
     rate = _load_file("recipe", recipe).get("optimizer", {}).get("lr")

@@ -23,6 +23,7 @@ CASES = {
     "batchnorm": ("3d27f86", f"{RESNET} batch=8", "dpsgd"),
     "handshake": ("9423c22", "task=digits n=2 clock=live cost=wan cost.links.latency=0.002", "adpsgd"),
     "rescale": ("74568f2", "task=quadratic scheduler=exponential scheduler.gamma=0.7", "extra"),
+    "recipe_rate": ("74568f2", "task=quadratic recipe=dpsgd optimizer=adam", "dpsgd"),
 }
 METRICS = ("eval/average/suboptimality", "eval/average/loss", "consensus/distance", "bits")
 
