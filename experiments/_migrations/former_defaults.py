@@ -241,6 +241,11 @@ def may_have_differed(config: StoredConfig) -> bool:
     return restore_defaults(cast("RunConfig", config), sorted(names), ()) != config
 
 
+def shows_stretching(fitted: Mapping[str, Any]) -> bool:
+    """Return whether a run from before 0.8.0 scaled its schedule to its length, which only its formulas show."""
+    return any(str(formula).endswith(" of the run") for formula in fitted.values())
+
+
 def keep_idle_counts(
     config: DictConfig, read_stored: Callable[[], Iterable[StoredConfig]], overrides: Iterable[str]
 ) -> None:

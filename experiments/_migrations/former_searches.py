@@ -8,20 +8,21 @@ import contextlib
 import json
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 from experiments._migrations import former_defaults
+from experiments._migrations.corrections import _find_possible_corrections, describe_corrections
+from experiments._migrations.former_precedence import IN_ORDER, NAME_RESETS_MODEL, reset_model
 from experiments._migrations.upgrade import FORMER_EAGER_BYTES
 from experiments.config.cli import precedence
-from experiments.config.cli.precedence import IN_ORDER, NAME_RESETS_MODEL
 from experiments.config.options import compose_cached, raise_as_value_error
+from experiments.record.evaluation.metric_names import is_accuracy_like
+from experiments.record.provenance.data_traits import Traits
 from experiments.record.provenance.effective import is_simulated_live
 
 log = logging.getLogger(__name__)
 Methods = dict[str, list[str]]
-VERSIONED, CONFIRMING = 2, 3  # the first formats with today's default objective, and with today's stress tests
 UNCONFIRMED = "the search began before 0.10.0, so only stress_confirm=true checks this by full runs"
-FIRST_WITH_SOBOL, FIRST_WITH_SPREAD = "0.7.0", "0.9.0"  # the releases that changed the points of a search
 FORMER_HANDSHAKE = f"clock.eager_bytes={FORMER_EAGER_BYTES}"  # the default of format 2, whose trials do not list it
 
 
@@ -33,24 +34,87 @@ def list_clustered_places(count: int, dimensions: int) -> list[list[float]]:
     return [[(0.5 + (k + 1) * root ** -(i + 1)) % 1 for i in range(dimensions)] for k in range(count)]
 
 
-def find_unidentified(
-    stored: Sequence[tuple[list[Any], Any]], arguments: Sequence[Any], code: Collection[str]
-) -> list[Any]:
-    """Return the results of the trials without an identity that have these arguments, and only these digests of code."""
-    wanted = json.loads(json.dumps(arguments))
-    return [
-        result
-        for items, result in stored
-        if items[: len(wanted)] == wanted
-        and all(isinstance(each, str) and each in code for each in items[len(wanted) :])
-    ]
+class Key(Protocol):
+    """The fields of a `TrialKey` by which an earlier release's trial is found."""
+
+    @property
+    def arguments(self) -> Sequence[Any]: ...
+    @property
+    def configs(self) -> Sequence[Mapping[str, Any]]: ...
+    @property
+    def former_identities(self) -> Sequence[tuple[int, str]]: ...
 
 
-def explain_defaults(configs: Sequence[Mapping[str, Any]]) -> str:
+class Found(NamedTuple):
+    """An earlier release's trial. `objection` says why its result no longer holds, and is "" if it does."""
+
+    result: Any
+    objection: str
+    identity: str | None = None
+
+
+def find_revised[K: Key](key: K, results: Mapping[str, Any], find_traits: Callable[[K], Traits]) -> Found | None:
+    """Find a trial among the `results` by the identity that it had before a correction."""
+    for revision, identity in key.former_identities:
+        if identity in results:
+            return Found(results[identity], _explain_corrections(key, revision, find_traits), identity)
+    return None
+
+
+def find_unidentified[K: Key](
+    key: K, stored: Sequence[tuple[list[Any], Any]], code: Collection[str], find_traits: Callable[[K], Traits]
+) -> Found | None:
+    """Find the first of the trials without an identity that has the key's arguments, and only these digests of code."""
+    wanted = json.loads(json.dumps(key.arguments))
+    for items, result in stored:
+        arguments, digests = items[: len(wanted)], items[len(wanted) :]
+        if arguments == wanted and all(isinstance(each, str) and each in code for each in digests):
+            return Found(result, _explain_corrections(key, 0, find_traits) or _explain_defaults(key.configs))
+    return None
+
+
+def _explain_corrections[K: Key](key: K, since: int, find_traits: Callable[[K], Traits]) -> str:
+    """Name the corrections after a revision that affect a trial, or return "" if there are none."""
+    corrections = [each for config in key.configs for each in _find_possible_corrections(config, since)]
+    corrections = [each for each in corrections if each.metric is None or each.metric in key.arguments]
+    if any(each.trait for each in corrections):
+        traits = find_traits(key)
+        corrections = [each for each in corrections if not each.spares(traits)]
+    return describe_corrections(corrections)
+
+
+def _explain_defaults(configs: Sequence[Mapping[str, Any]]) -> str:
     """Return why the options of a trial may have given another result in an earlier release, or "" if they did not."""
     if any(map(former_defaults.may_have_differed, configs)):
         return "they come from an earlier release, in which these options may have had another meaning"
     return ""
+
+
+def predates_objective(trial: list[Any]) -> bool:
+    """Return whether a trial is from a release with another default objective."""
+    return _read_format(trial) < 2
+
+
+def predates_confirming(trial: list[Any]) -> bool:
+    """Return whether a trial is from a release whose stress tests confirmed no breakdown."""
+    return _read_format(trial) < 3
+
+
+def _read_format(trial: list[Any]) -> int:
+    match trial:
+        case [*_, {"format": int(stored)}]:
+            return stored
+    return 1
+
+
+def add_unlisted(options: Sequence[Any]) -> set[str]:
+    """Return a stored trial's options, with the one that `keep_former_handshake` adds to a method and that it may not list."""
+    return {*map(str, options), FORMER_HANDSHAKE}
+
+
+def read_direction(details: Mapping[str, Any], metric: str) -> bool:
+    """Return whether a trial's search maximized. Before format 4, the end of the metric's name decided."""
+    return bool(details.get("maximize", is_accuracy_like(metric)))
 
 
 def choose_methods(current: Methods, trials: Sequence[list[Any]], expand: Callable[[str], Methods]) -> Methods:
@@ -60,7 +124,7 @@ def choose_methods(current: Methods, trials: Sequence[list[Any]], expand: Callab
         if any(isinstance(item, dict) and "format" in item for item in rest):  # since 0.9.0
             stored[IN_ORDER].append(overrides)
         else:
-            stored[NAME_RESETS_MODEL].append(precedence.reset_model(list(map(str, overrides))))
+            stored[NAME_RESETS_MODEL].append(reset_model(list(map(str, overrides))))
     # Trials do not name their rules, so those that explain most of the stored methods apply.
     chosen = current
     most = _count_begun(current, [*stored[IN_ORDER], *stored[NAME_RESETS_MODEL]])

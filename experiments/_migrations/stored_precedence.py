@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, flag_override
 
+from experiments._migrations.former_precedence import IN_ORDER, NAME_RESETS_MODEL, list_applied, report_former_rules
 from experiments.config.cli import command_line, precedence
-from experiments.config.cli.precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
+from experiments.config.cli.precedence import CURRENT, Arranged
 from experiments.config.sweeps.swept_options import mark_swept_options
 from experiments.config.validation.schema import CONF
 from experiments.record import records
@@ -32,7 +33,7 @@ def find_rules(folder: Path) -> str:
     definition = records.read_sweep_definition(folder) if folder.is_dir() else {}
     if not definition:
         return CURRENT
-    if definition.get("precedence") in precedence.RULES:
+    if definition.get("precedence") in (CURRENT, IN_ORDER, NAME_RESETS_MODEL):
         return definition["precedence"]
     if any(re.match("task/model=.*[.:]", override) for override in definition["overrides"]):  # new in 0.9.0
         return IN_ORDER
@@ -59,7 +60,7 @@ def retranslate(command: Command | None, rules: str, config: DictConfig) -> Comm
     options, _ = command_line._split_flags(mark_swept_options(former.overrides, CONF))
     with flag_override(config.hydra.overrides, "readonly", False):
         config.hydra.overrides.task = [option for option in options if not re.match(r"[+~]*hydra[./]", option)]
-    applied = precedence.reset_model(former.overrides) if rules == NAME_RESETS_MODEL else former.overrides
+    applied = list_applied(former.overrides, rules)
     return Command(command.arguments, former, differs=applied != command.translated.overrides)
 
 
@@ -70,6 +71,6 @@ def report(command: Command | None, definition: Mapping[str, Any], jobs: Sequenc
         precedence.arrange_job(definition, job).overrides != each.overrides for job, each in zip(jobs, today)
     )
     if differs or (command and command.differs):
-        precedence.report_former_rules("sweep", "hydra.sweep.dir")
+        report_former_rules("sweep", "hydra.sweep.dir")
     else:
         precedence.report([command.translated, *today] if command else today)

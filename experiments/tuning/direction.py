@@ -3,8 +3,8 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from experiments._migrations import former_searches
 from experiments.record.evaluation.directions import HIGHER, LOWER, Directions, get_base_name, is_of_extreme_worker
-from experiments.record.evaluation.metric_names import is_accuracy_like
 from experiments.record.provenance.settings import format_override
 from experiments.tuning.trials import _parse_name
 from gossip.utils.caveat import Caveat
@@ -44,11 +44,11 @@ def choose_direction(
 
 
 def _find_stored_direction(metric: str, methods: Collection[Sequence[str]], trials: Collection[str]) -> bool | None:
-    """Return the direction of the methods' latest trial. If it states none, the end of the metric's name decides."""
+    """Return the direction of the methods' latest trial, or None if they have none."""
     for name in reversed(list(trials)):
         match _parse_name(name):
             case [list(options), _, _, str(measured), *rest] if measured == metric:
                 if any(set(method) <= set(map(str, options)) for method in methods):
                     details = rest[-1] if rest and isinstance(rest[-1], dict) else {}
-                    return bool(details.get("maximize", is_accuracy_like(metric)))
+                    return former_searches.read_direction(details, metric)
     return None

@@ -10,7 +10,7 @@ from typing import Any
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from experiments._migrations import former_searches
+from experiments._migrations import former_precedence, former_searches
 from experiments._overrides import read_key
 from experiments.config import limits
 from experiments.config.cli import command_line, precedence
@@ -37,7 +37,7 @@ def list_methods(options: Sequence[str], memory: Path | None = None) -> Methods:
     if chosen == current:
         precedence.report(messages)
     else:
-        precedence.report_former_rules("search", "out")
+        former_precedence.report_former_rules("search", "out")
     return former_searches.keep_former_handshake(chosen, trials)
 
 

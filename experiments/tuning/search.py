@@ -8,8 +8,7 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from experiments._migrations import former_searches
-from experiments.config.cli.precedence import reset_model
+from experiments._migrations import former_points
 from experiments.config.options import compose_cached, make_config
 from experiments.config.sweeps.swept_options import has_option
 from experiments.config.validation.schema import GROUPS
@@ -63,7 +62,7 @@ def search(
     else:
         distinct = plan.points
         if distinct is None:
-            former = has_former_points(tuner, method, space, trials)
+            former = former_points.are_clustered(_read_stored(tuner, method, space), space, trials)
             shortest = lengths(trials, rounds)[0] if halving else rounds
             points = sampling.points(
                 space, trials, lambda new: tuner.costs(method, shortest, [*map(normalise, new)]), former=former
@@ -99,49 +98,19 @@ def _keeps_stored_points(
     tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int, sampler: str
 ) -> str:
     """Return the release before which a search began if it continues with the points of that time, and else ""."""
-    if sampler != "local" and has_former_points(tuner, method, space, trials):
-        return former_searches.FIRST_WITH_SOBOL
-    if sampler == "even" and _has_more_stored(
-        tuner, method, space, ranges.points(space, trials), spread_points(space, trials)
-    ):
-        return former_searches.FIRST_WITH_SPREAD
-    return ""
+    return former_points.find_release(_read_stored(tuner, method, space), space, trials, sampler)
+
+
+def _read_stored(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values]) -> former_points.Stored:
+    return former_points.Stored(
+        tuner.trials.list_options(), lambda point: [*method, *words(normalise_point(method, space, point))]
+    )
 
 
 def _normalise_all(method: Sequence[str], space: Mapping[str, Values], points: Sequence[Point]) -> list[Point]:
     """Return the distinct results of `normalise_point`."""
     normal = (normalise_point(method, space, point) for point in points)
     return list({repr(point): point for point in normal}.values())
-
-
-def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int) -> bool:
-    """Return whether this search began with clustered points, so that it continues with them.
-
-    The file of trials does not name its sampler, and the two samplers can share points after rounding to integers. So the
-    sampler with more stored points is taken.
-    """
-    former = ranges.points(space, trials, former=True)
-    return _has_more_stored(tuner, method, space, former, ranges.points(space, trials))
-
-
-def _has_more_stored(
-    tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], points: Sequence[Point], others: Sequence[Point]
-) -> bool:
-    """Return whether the file of trials has more of `points` than of `others`."""
-    stored = {_drop_budget(options) for options in tuner.trials.list_options()}
-    if not stored or points == others:
-        return False
-
-    def count_stored(candidates: Sequence[Point]) -> int:
-        normal = _normalise_all(method, space, candidates)
-        return len(stored & {_drop_budget([*method, *words(point)]) for point in normal})
-
-    return count_stored(points) > count_stored(others)
-
-
-def _drop_budget(options: Sequence[str]) -> tuple[str, ...]:
-    """Return the options without the budget, which differs between the trials of one point, and a replaced model's."""
-    return tuple(option for option in reset_model(options) if not option.startswith("budget="))
 
 
 def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:

@@ -110,7 +110,7 @@ def stress_rates(
 
 
 def _began_without_confirming(tuner: Tuner, method: Sequence[str]) -> bool:
-    return bool(tuner.trials._list_metrics_before(former_searches.CONFIRMING, [method]))
+    return bool(tuner.trials.list_metrics([method], only=former_searches.predates_confirming))
 
 
 def _is_costly(tuner: Tuner, tuned: float, lowered: float) -> bool:

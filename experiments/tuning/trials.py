@@ -6,7 +6,6 @@ The identity is the lookup key. A trial that gave "caveats" has them there too, 
 
 import contextlib
 import json
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +14,6 @@ from experiments._migrations import former_searches
 from experiments._migrations.corrections import (
     REVISION,
     _find_possible_corrections,
-    describe_corrections,
     find_corrections,
 )
 from experiments.record.provenance.data_traits import Traits
@@ -116,7 +114,7 @@ class Trials:
         self._results: dict[str, Any] = {}  # by identity
         self._caveats: dict[str, list[str]] = {}  # by identity
         self._identified: set[str] = set()  # the arguments of the trials in `_results`
-        self._former: list[tuple[list[Any], Any]] = []
+        self._unidentified: list[tuple[list[Any], Any]] = []
         for name, result in self.known.items():
             items = _parse_name(name)
             if isinstance(items[-1], dict) and isinstance(items[-1].get("identity"), str):
@@ -125,11 +123,11 @@ class Trials:
                     self._caveats.setdefault(items[-1]["identity"], list(map(str, caveats)))
                 self._identified.add(dump(items[:-1]))
             else:
-                self._former.append((items, result))
+                self._unidentified.append((items, result))
 
     def __contains__(self, key: TrialKey) -> bool:
         if key.identity not in self._results:
-            self._reuse_legacy_trial(key)
+            self._look_up_other_identities(key)
         return key.identity in self._results
 
     def get(self, key: TrialKey) -> Any:
@@ -141,18 +139,18 @@ class Trials:
         firsts = [_parse_name(name)[0] for name in self.known]
         return [list(map(str, options)) for options in firsts if isinstance(options, list)]
 
-    def list_metrics(self, methods: Collection[Sequence[str]], only_unversioned: bool = False) -> list[str]:
-        """Return the metric of each stored trial of the tuner that has all options of one of `methods`, oldest first."""
-        return self._list_metrics_before(former_searches.VERSIONED if only_unversioned else math.inf, methods)
+    def list_metrics(
+        self, methods: Collection[Sequence[str]], only: Callable[[list[Any]], bool] = lambda items: True
+    ) -> list[str]:
+        """Return the metric of each stored trial of the tuner that has all options of one of `methods`, oldest first.
 
-    def _list_metrics_before(self, format: float, methods: Collection[Sequence[str]]) -> list[str]:
+        `only` selects among the trials by their parsed names.
+        """
         metrics = []
-        for name in self.known:
-            match _parse_name(name):
-                case [*_, {"format": int(stored)}] if stored >= format:
-                    pass
+        for items in filter(only, map(_parse_name, self.known)):
+            match items:
                 case [list(options), _, _, str(metric), *_]:
-                    if any(set(method) <= {*map(str, options), former_searches.FORMER_HANDSHAKE} for method in methods):
+                    if any(set(method) <= former_searches.add_unlisted(options) for method in methods):
                         metrics.append(metric)
         return metrics
 
@@ -170,38 +168,26 @@ class Trials:
         self._identified.add(dump(key.arguments))
         add_trial(self.path, name, result)
 
-    def _reuse_legacy_trial(self, key: TrialKey) -> None:
-        """Reuse a stored trial with the same arguments, if its result is still valid."""
-        for revision, identity in key.former_identities:
-            if identity in self._results:
-                if reason := self._explain_corrections(key, revision):
-                    self._add_outdated_reason(reason)
-                else:
-                    self._results[key.identity] = self._results[identity]
-                    self._caveats[key.identity] = self._caveats.get(identity, [])
-                return
-        if dump(key.arguments) in self._identified:
+    def _look_up_other_identities(self, key: TrialKey) -> None:
+        """Reuse a trial that is stored under another identity or none, or note why its result no longer holds."""
+        found = former_searches.find_revised(key, self._results, self._find_traits)
+        if found is None and dump(key.arguments) in self._identified:
             self._add_outdated_reason(
                 "your data, code or config files have changed since, or the library has corrected a result"
             )
             return
-        code = set().union(*map(_list_code, key.configs))
-        for result in former_searches.find_unidentified(self._former, key.arguments, code)[:1]:
-            if reason := self._explain_corrections(key, 0) or former_searches.explain_defaults(key.configs):
-                self._add_outdated_reason(reason)
-            elif key.has_files:  # so that a later edit is noticed
-                self.add(key, result)
-            else:
-                self._results[key.identity] = result
-
-    def _explain_corrections(self, key: TrialKey, since: int) -> str:
-        """Name the corrections after a revision that affect a trial, or return "" if there are none."""
-        corrections = [each for config in key.configs for each in _find_possible_corrections(config, since)]
-        corrections = [each for each in corrections if each.metric is None or each.metric in key.arguments]
-        if any(each.trait for each in corrections):
-            traits = self._find_traits(key)
-            corrections = [each for each in corrections if not each.spares(traits)]
-        return describe_corrections(corrections)
+        if found is None:
+            code = set().union(*map(_list_code, key.configs))
+            found = former_searches.find_unidentified(key, self._unidentified, code, self._find_traits)
+        if found is None:
+            return
+        if found.objection:
+            self._add_outdated_reason(found.objection)
+        elif found.identity is None and key.has_files:  # so that a later edit is noticed
+            self.add(key, found.result)
+        else:
+            self._results[key.identity] = found.result
+            self._caveats[key.identity] = self._caveats.get(found.identity, []) if found.identity else []
 
     def _add_outdated_reason(self, reason: str) -> None:
         if reason not in self.outdated:

@@ -302,3 +302,9 @@ def _average_as_version_8(
         else:
             result[name] = mean(values, weights)
     return result
+
+
+def load_derived(model: torch.nn.Module, saved: Mapping[str, Any]) -> None:
+    """Load the derived parameters that a framework's checkpoint up to 0.6.0 holds beside a worker's optimizer."""
+    for name, values in saved.get("derived", {}).items():
+        model.get_parameter(name).data.copy_(values)

@@ -134,3 +134,10 @@ def test_rejected_sweep_extension_changes_no_files_and_suggested_override_works(
         sweep(f"seed={seeds}", "rounds=2")
     assert (tmp_path / "s" / "1" / records.METRICS).read_bytes() == before[tmp_path / "s" / "0" / records.METRICS]
     assert [len(runs) for runs in compare(tmp_path / "s").members.values()] == [3]
+
+
+@pytest.mark.integration
+def test_a_new_sweep_does_not_get_a_recipes_rate_when_it_is_continued(here, tmp_path):
+    for seeds in ("1", "1,2"):
+        here(*former_runs.sweep("recipe_rate", "sweep", seeds))
+    assert [records.read(job).config["optimizer"]["lr"] for job in records.find(tmp_path / "sweep")] == [0.001] * 2

@@ -4,8 +4,7 @@
 - A list of overrides replaces the typed options before it, with a warning, but no swept one.
 - A file's options for one model do not reach another model that is named later. Typed options do.
 
-A stored run, sweep or search keeps the rules with which it began. Under `IN_ORDER`, a file stands for its overrides at its place.
-Under `NAME_RESETS_MODEL`, `task.model=NAME` also discards all earlier options of the model.
+A stored run, sweep or search keeps the rules with which it began, see `experiments._migrations.former_precedence`.
 """
 
 import itertools
@@ -19,16 +18,13 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from experiments._overrides import is_override, read_key, read_path, read_value, split_grids, strip_plus
+from experiments._migrations import former_precedence
+from experiments._overrides import is_override, read_path, read_value, split_grids, strip_plus
 from experiments.config import epochs
 from experiments.run_config import GROUPS
 
 log = logging.getLogger(__name__)
-# sweep.json stores these names. `experiments._migrations.stored_precedence` chooses among them.
-CURRENT = "command_line_wins"
-IN_ORDER = "in_order"
-NAME_RESETS_MODEL = "name_resets_model"
-RULES = (CURRENT, IN_ORDER, NAME_RESETS_MODEL)
+CURRENT = "command_line_wins"  # the name of these rules in sweep.json
 _MODEL = "task.model"
 _MAPPING = re.compile(r"(\w+\()*\{")  # also in choice(…)
 _LENGTHS = (*epochs.ALTERNATIVES, ("budget", "tokens", "epochs", "rounds"))
@@ -72,16 +68,6 @@ def report(results: Sequence[Arranged]) -> None:
         log.warning(text)
 
 
-def report_former_rules(what: str, folder_option: str) -> None:
-    """Say that a stored sweep or search gets other options than a new one would."""
-    log.warning(
-        "This %s keeps the rules of the release that began it, under which the order of a recipe file, a model's name and the "
-        "other options decides which of them apply. For today's rules, give it a new folder (%s).",
-        what,
-        folder_option,
-    )
-
-
 def arrange(options: Sequence[Option], rules: str = CURRENT, sweep: Sequence[str] = ()) -> Arranged:
     """Order the options so that each one follows those over which it wins. `sweep` has the overrides of a job's whole sweep.
 
@@ -118,17 +104,11 @@ def arrange_job(definition: Mapping[str, Any], overrides: Sequence[str]) -> Arra
             options += [Option(each, file, file in definition.get("mappings", ())) for each in recipes[file]]
         else:
             options.append(Option(text))
-    rules = definition.get("precedence", IN_ORDER)
+    rules = former_precedence.read_rules(definition)
     sweep, grids = split_grids(definition.get("overrides", ()))
     sweep += [text for choice in grids if choice in overrides for text in grids[choice]]
     arranged = arrange(options, rules, sweep)
-    return Arranged(reset_model(arranged.overrides)) if rules == NAME_RESETS_MODEL else arranged
-
-
-def reset_model(overrides: Sequence[str]) -> list[str]:
-    """Remove the options of a model that precede the last `task.model=NAME`."""
-    last = max((k for k, text in enumerate(overrides) if read_key(text) == _MODEL), default=0)
-    return [text for k, text in enumerate(overrides) if k >= last or not Option(text).key.startswith(f"{_MODEL}.")]
+    return arranged._replace(overrides=former_precedence.list_applied(arranged.overrides, rules))
 
 
 def read_grid(config: DictConfig) -> dict[str, Any]:
