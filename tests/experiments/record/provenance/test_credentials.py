@@ -26,7 +26,7 @@ TASK = """
 import os, torch
 from experiments.data.tasks.own import of
 
-def make(n, seed, token=None, eos_token="END", fails=False):
+def make(n, seed, token=None, eos_token="END", fails=False, login=None, accessToken=None):
     if token != os.environ["EXPECTED"] or fails:
         raise RuntimeError(f"{token} is rejected")
     x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
@@ -104,6 +104,15 @@ def test_an_error_that_quotes_it_is_stored_without_it(project, here):  # noqa: F
     with pytest.raises(SystemExit):
         here(*SMALL, f"task.token={TOKEN}", "task.fails=true", "hydra.run.dir=a")
     assert "*** is rejected" in records.read("a").status["reason"]
+    assert find_leaks() == []
+
+
+@pytest.mark.integration
+def test_the_setup_that_is_printed_and_logged_has_none(project, here, capsys):  # noqa: F811
+    given = [f"task.token={TOKEN}", f"task.accessToken={TOKEN}", f"+task.login={{user: me, password: {TOKEN}}}"]
+    here(*SMALL, *given, "hydra.run.dir=a")
+    assert "'password': '***'" in Path("a/log.txt").read_text()
+    assert TOKEN not in "".join(capsys.readouterr())
     assert find_leaks() == []
 
 
