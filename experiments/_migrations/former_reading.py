@@ -45,8 +45,10 @@ def _is_regular(node: Mapping[str, Any]) -> bool:
 
 def _find_former_encoding(file: Path) -> str | None:
     if file.is_file() and _NOT_DECODED.isdisjoint(map(str.lower, file.suffixes)):
-        for encoding in (None, "UTF-8", "Windows-1252", "Latin-1"):  # a stated UTF-8 may have the byte 0
-            with contextlib.suppress(ValueError):
-                decode(file, encoding)
+        for encoding in (None, "UTF-16-LE", "UTF-16-BE", "UTF-8", "Windows-1252", "Latin-1"):
+            with contextlib.suppress(ValueError):  # a stated UTF-8 may have the byte 0
+                start = decode(file, encoding)[0][:500]
+                if "16" in str(encoding) and 2 * sum(letter <= "\xff" for letter in start) <= len(start):
+                    continue  # without a mark, only mostly Latin text was taken for UTF-16
                 return encoding
     return None

@@ -25,4 +25,5 @@ CHANNELS_LAST = "channels_last"  # a built-in convolutional model moves the chan
 TEST_COLUMNS = "test_columns"  # the test table has its columns in another order than the training table
 TEST_FILES = "test_files"  # files among the training files are held out by their names
 OTHER_CLASSES = "other_classes"  # the flipped labels do not count from 0
-OF_INPUTS = (PROBABILITIES, CHANNELS_LAST, TEST_COLUMNS, TEST_FILES, OTHER_CLASSES)
+OF_TRAINING = (PROBABILITIES, CHANNELS_LAST, TEST_FILES, OTHER_CLASSES)  # they change the loss or the training samples
+OF_INPUTS = (*OF_TRAINING, TEST_COLUMNS)

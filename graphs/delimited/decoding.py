@@ -11,6 +11,7 @@ from typing import Any
 from graphs.limits import check_memory
 
 OPENERS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+_MARKED = ("utf-8-sig", "utf-16", "utf-32")  # json names its guesses otherwise, as in utf-16-le
 _COPIES = 6  # parsing takes about this many times the file's size in memory
 
 
@@ -33,8 +34,9 @@ def decode(path: Path, encoding: str | None = None, prefix: str = "") -> tuple[s
 
 
 def choose_encoding(start: bytes | bytearray, encoding: str | None = None) -> str:
-    """Return `encoding`, or else the codec of a file that starts with these bytes: UTF-8, unless they mark UTF-16 or UTF-32."""
-    return encoding or json.detect_encoding(start)
+    """Return the codec that a byte-order mark at the `start` of a file picks, or else `encoding`, or else UTF-8."""
+    found = json.detect_encoding(start)
+    return found if found in _MARKED else encoding or "utf-8"
 
 
 def undecodable(path: Path | str, reason: object, prefix: str = "") -> ValueError:

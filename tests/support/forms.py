@@ -31,7 +31,7 @@ def write(folder, random, names, rows):
     text.write(random.choice(["", "# made by a script, in May\n", "% a comment\n", "Results\n\n"]))
     quoting = random.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
     csv.writer(text, delimiter=separator, quoting=quoting, lineterminator="\n").writerows(lines)
-    encoding = random.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+    encoding = random.choice(["utf-8", "utf-8-sig", "utf-16", "utf-8", "utf-32"])
     data = text.getvalue().replace("\n", random.choice(["\n", "\r\n", "\r"])).encode(encoding)
     path = folder / random.choice(["file.csv", "file.txt", "file.csv.gz"])
     path.write_bytes(gzip.compress(data) if path.suffix == ".gz" else data)

@@ -19,6 +19,7 @@ FORMATS = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".parquet": "pa
 FORMATS |= {".csv": "csv", ".tsv": "csv", ".txt": "text"}
 _SPLITS = {"train": "train|training", "val": "val|valid|validation|dev|eval", "test": "test|testing"}
 _SPLIT = re.compile("|".join(f"(?<![a-z])(?P<{split}>{words})(?![a-z])" for split, words in _SPLITS.items()), re.I)
+_ENDING = re.compile(r"([\d_ -]+(data|dataset|set|split|texts?|corpus))?[\d_ -]*$", re.I)
 
 
 def find_encoding(path: Path, encoding: str | None = None) -> str:
@@ -65,8 +66,8 @@ def sort_into_splits(files: Sequence[Path], root: Path, *, warns: bool = True) -
     """Assign files to the splits "train", "val" and "test", by the last such word in their paths below `root`.
 
     A book may have "test" in its title. So unless another file has "train" in its name, the word must be the whole name of a
-    file or of its top folder, apart from trailing digits, or be all that tells the name from another, as in news_test.txt
-    beside news.txt. Otherwise the file is used for training, with a warning if `warns`.
+    file or of its top folder, apart from an ending such as _2 or _data, or be all that tells the name from another, as in
+    news_test.txt beside news.txt. Otherwise the file is used for training, with a warning if `warns`.
     """
     names = {file: file.relative_to(root).as_posix() for file in files}
     splits_in_name = {file: [match.lastgroup for match in _SPLIT.finditer(name)][-1:] for file, name in names.items()}
@@ -76,7 +77,7 @@ def sort_into_splits(files: Sequence[Path], root: Path, *, warns: bool = True) -
     ambiguous = []
     for file, matches in splits_in_name.items():
         split = str(matches[0]) if matches else "train"
-        top_name = re.split(r"[./]", names[file])[0].rstrip("0123456789_- ")
+        top_name = _ENDING.sub("", re.split(r"[./]", names[file])[0])
         has_twin = fold(_SPLIT.sub("", names[file])) in unmarked
         if split != "train" and not (has_train or has_twin or _SPLIT.fullmatch(top_name)):
             split = "train"

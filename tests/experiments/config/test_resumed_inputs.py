@@ -21,27 +21,44 @@ def test_split_that_a_library_computes_differently_is_refused(tmp_path, monkeypa
     with monkeypatch.context() as former:
         if not has_digest:
             former.setattr("experiments.jobs.recording.digest_partition", lambda task: None)
-        half = run(rounds=2).folder
-    assert run(rounds=4, resume=half)["round"] == 4
+        half = run(rounds=2, keep_best="loss").folder
+    assert run(rounds=4, resume=half)["round"] == run(rounds=4, resume=half / "best")["round"] == 4
     monkeypatch.setattr(node_partition, "_split_by_edges", node_partition._split_by_edges.__wrapped__)  # no cache
     monkeypatch.setattr(nx.community, "louvain_communities", lambda g, **_: [set(list(g)[k::4]) for k in range(4)])
-    with pytest.raises(ValueError, match="partition has changed.*resume_average=true"):
-        run(rounds=4, resume=half)
+    for resume in (half, half / "best"):
+        with pytest.raises(ValueError, match="partition has changed.*resume_average=true"):
+            run(rounds=4, resume=resume)
     with pytest.warns(UserWarning, match="average model"):
         assert run(rounds=4, resume=half, resume_average=True)["round"] == 4
 
 
-def test_run_that_read_windows_1252_unasked_resumes(tmp_path, monkeypatch):
-    rows = "".join(f"{k % 7},{'éa'[k % 2]}\n" for k in range(40))
-    (tmp_path / "a.csv").write_text(f"x,y\n{rows}", "cp1252")
+@pytest.mark.parametrize(("encoding", "classes"), [("cp1252", "éa"), ("utf-16-le", "ЯA"), ("utf-16-be", "ЯA")])
+def test_run_that_guessed_its_encoding_resumes(tmp_path, monkeypatch, encoding, classes):
+    rows = "".join(f"{k % 7},{classes[k % 2]}\n" for k in range(40))
+    (tmp_path / "a.csv").write_text(f"x,y\n{rows}", encoding)
     options = {"task": "csv", "task.path": str(tmp_path / "a.csv"), "task.target": "y", "checkpoint_every": 2}
     run = partial(experiments.run, n=2, folder=tmp_path / "runs", progress=False, **options)
     with pytest.raises(ValueError, match="task.encoding="):
         run(rounds=2)
     with monkeypatch.context() as former:
-        former.setattr("graphs.delimited.decoding.choose_encoding", lambda *_: "cp1252")
+        former.setattr("graphs.delimited.decoding.choose_encoding", lambda *_: encoding)
         whole, half = run(rounds=4), run(rounds=2)
     assert torch.equal(run(rounds=4, resume=half.folder).models, whole.models)
+
+
+def test_run_whose_training_a_correction_changes_is_refused(tmp_path, monkeypatch):
+    x = torch.randn(32, 4)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Softmax(1))
+    data = x, x.argmax(1)
+    run = partial(experiments.run, model, data, data, n=2, checkpoint_every=2, folder=tmp_path, progress=False)
+    with monkeypatch.context() as former:
+        former.setattr("experiments.record.provenance.identity.REVISION", 15)
+        half = run(rounds=2).folder
+    with pytest.raises(ValueError, match="has corrected the default loss.*resume_average=true"):
+        run(rounds=4, resume=half)
+    with pytest.warns(UserWarning, match="average model"):
+        averaged = run(rounds=4, resume=half, resume_average=True)
+    assert run(rounds=6, resume=averaged.folder)["round"] == 6
 
 
 def test_cut_checkpoint_names_the_previous_one(tmp_path):

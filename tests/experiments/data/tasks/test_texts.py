@@ -97,6 +97,15 @@ def test_files_named_val_or_test_are_the_test_set(tmp_path, names):
 def test_text_has_the_encoding_that_its_mark_or_the_option_names(tmp_path, encoding):
     (tmp_path / "a.txt").write_text("Привет\n", encoding, newline="\r\n")
     assert text.read(tmp_path / "a.txt", None if "utf" in encoding else encoding) == "Привет\n"
+    assert text.read(tmp_path / "a.txt", "cp1251") == "Привет\n"  # a mark overrules the option
+
+
+@pytest.mark.parametrize("name", ["test_data.txt", "test-set.txt", "Validation Set 2.txt"])
+def test_file_with_a_split_and_a_general_word_as_its_name_is_held_out(tmp_path, name):
+    for file, letter in (("corpus.txt", "a"), ("The Acid Test.txt", "a"), (name, "b")):
+        (tmp_path / file).write_text(letter * 81)
+    task = text.text(str(tmp_path), n=2, context=8)
+    assert (task.targets.flatten().tolist(), task.test_targets.flatten().tolist()) == ([0] * 160, [1] * 80)
 
 
 def test_shakespeare_partition_keeps_each_role_on_one_worker(tmp_path, monkeypatch):
@@ -122,6 +131,7 @@ def test_invalid_text_files_and_options_raise_descriptive_errors(tmp_path):
     for name, content, words in [
         ("latin", "é".encode("latin-1") * 900, "latin cannot be decoded.*0xe9.*task.encoding="),
         ("wide", "Я так".encode("utf-16-le") * 900, "wide cannot be decoded.*byte 0.*task.encoding="),
+        ("unmarked", "to be".encode("utf-16-le") * 900, "unmarked cannot be decoded.*byte 0.*task.encoding="),
         ("short", b"to be", "5 characters in 1 texts give 0 samples of task.context=64.*longer texts"),
         ("empty", b"", "0 characters in 1 texts give 0 samples"),
     ]:
