@@ -113,9 +113,23 @@ def folder(tmp_path, monkeypatch):
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")  # torch_geometric calls it on import
 @pytest.mark.parametrize("path", [marked(path) for path in PAGES if any(map(runs, parse(page(path))))])
 def test_examples_run_and_print_documented_output(path, folder, capsys):
+    run_examples(path, parse(page(path)), folder, capsys)
+    if path.parent.name == "tutorials" or path == README:
+        check_records(folder)
+
+
+def test_first_simulation_prints_documented_output(folder, capsys):
+    """The page's sweeps make it slow, but its first and last examples only call `simulate`."""
+    path = DOCS / "tutorials" / "formula-to-figure.md"
+    first, output, *_, last = parse(page(path))
+    assert runs(first) and output.directive == "output" and runs(last)
+    run_examples(path, [first, output, last], folder, capsys)
+
+
+def run_examples(path, blocks, folder, capsys):
     names, printed = {}, ""
     torch.manual_seed(0)
-    for number, block in enumerate(parse(page(path)), 1):
+    for number, block in enumerate(blocks, 1):
         if block.directive == "file":
             file = folder / block.argument
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -130,8 +144,6 @@ def test_examples_run_and_print_documented_output(path, folder, capsys):
                 names = {"__name__": "__main__"}
             exec(compile(block.code, f"{name(path)}, block {number}", "exec"), names)
             printed = capsys.readouterr().out
-    if path.parent.name == "tutorials" or path == README:
-        check_records(folder)
 
 
 @pytest.mark.parametrize("path", [*PAGES, SETUPS], ids=name)
