@@ -122,7 +122,7 @@ def test_first_simulation_prints_documented_output(folder, capsys):
     """The page's sweeps make it slow, but its first and last examples only call `simulate`."""
     path = DOCS / "tutorials" / "formula-to-figure.md"
     first, output, *_, last = parse(page(path))
-    assert runs(first) and output.directive == "output" and runs(last)
+    assert [runs(first), output.directive, runs(last)] == [True, "output", True]
     run_examples(path, [first, output, last], folder, capsys)
 
 
