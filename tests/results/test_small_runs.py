@@ -29,6 +29,6 @@ def test_final_metrics_match_reference(name):
     ],
 )
 def test_the_main_methods_give_the_numbers_of_former_releases(method, loss, distance):
-    """The 16 releases from commit 4bef6b6 to 0.16.0 print these six digits with torch 2.13, as the changelog says."""
+    """The 16 releases from commit 4bef6b6 to 0.16.0 print these six digits with torch 2.13."""
     row = last_row(f"task=digits topology=ring n=16 rounds=50 optimizer.lr=0.3 dtype=float64 {method}")
     assert [float(f"{row[key]:.6g}") for key in ("eval/average/loss", "consensus/distance")] == [loss, distance]
