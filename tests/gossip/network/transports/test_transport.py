@@ -623,3 +623,12 @@ def test_an_error_is_not_hidden_by_a_disconnect_that_waits_for_the_others(tmp_pa
     assert "PeerError" in other.error
     assert "a mistake" in culprit.error
     assert "PeerError" not in culprit.error
+
+
+def test_disconnect_finishes_on_the_host_whatever_the_default_device():
+    devices = []
+    with torch.device("meta"):
+        gossip.connect(0, 1)
+        connecting.BEFORE_DISCONNECT[0] = lambda: devices.append(torch.zeros(1).device.type)
+        gossip.disconnect()
+    assert devices == ["cpu"]
