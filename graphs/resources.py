@@ -23,7 +23,7 @@ _FIRST_SPECIAL_STEP = 2**32 - 16  # Slurm's step ids from here on stand for a ba
 
 def cores() -> int:
     """Return how many cores this process may use."""
-    counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    counts = [os.process_cpu_count() or 1]
     if granted := _count_granted_cores():
         counts.append(granted)
     for folder in _list_groups("cpu"):
