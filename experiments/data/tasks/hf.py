@@ -36,12 +36,12 @@ from experiments.data.models import libraries
 from experiments.data.models.factories import maker
 from experiments.data.partition import iid, number_groups, split_file
 from experiments.data.supervised import samples
+from experiments.data.supervised.losses import entropy
 from experiments.data.supervised.task import Supervised
 from experiments.data.tabular import hf_splits
 from experiments.data.tabular.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
 from experiments.data.tabular.hf_tables import read_tables
 from experiments.data.tasks.images import pixels_of, warn_of_lost_bits
-from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
 from experiments.data.text import chat_template, completion_notes, completions
 from experiments.data.text.encoding import encode, in_blocks

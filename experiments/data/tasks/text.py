@@ -9,14 +9,13 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from experiments.data.files.paths import existing
 from experiments.data.files.text_files import list_names, read_pieces, sort_into_splits
 from experiments.data.models.factories import maker
 from experiments.data.models.transformer import GPT
 from experiments.data.partition import iid
-from experiments.data.supervised.losses import accuracy, same
+from experiments.data.supervised.losses import accuracy, entropy, same
 from experiments.data.supervised.task import Supervised
 from experiments.data.traits import TEST_FILES
 from graphs.delimited.decoding import _COPIES
@@ -164,13 +163,3 @@ def _cut_into_samples(texts: Sequence[str], context: int) -> tuple[np.ndarray, T
         else:
             samples.append(np.empty((0, context + 1), dtype))
     return alphabet, torch.from_numpy(np.concatenate(samples)), np.array([len(s) for s in samples])
-
-
-def entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the mean cross-entropy per token in nats, for outputs (b, T, C) and targets (b, T)."""
-    if isinstance(outputs, tuple):
-        raise ValueError(
-            "This task calls model(tokens) and expects logits, got a tuple. Use task=python with a loss that picks from it. "
-            "For nanoGPT, pass data of the form ((x, y), y), and add: def loss(outputs, y): return outputs[1]"
-        )
-    return functional.cross_entropy(outputs.flatten(0, -2), targets.flatten())

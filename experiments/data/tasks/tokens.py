@@ -18,8 +18,8 @@ from experiments.data.protocols import HeldOut
 from experiments.data.sampling.batches import Batches
 from experiments.data.sampling.lazy_partition import LazyBatches, LazyPartition, Part, numbers_at
 from experiments.data.sampling.sources import Source, Tensors
+from experiments.data.supervised.losses import entropy
 from experiments.data.supervised.task import Supervised
-from experiments.data.tasks.text import entropy
 from gossip import rng
 from gossip.oracle.calls import Batch, logits
 

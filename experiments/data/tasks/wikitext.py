@@ -12,8 +12,9 @@ from experiments.data import models
 from experiments.data.files.download import Source
 from experiments.data.models.factories import maker
 from experiments.data.partition import iid
+from experiments.data.supervised.losses import entropy
 from experiments.data.supervised.task import Supervised
-from experiments.data.tasks.text import entropy, read
+from experiments.data.tasks.text import read
 
 SPLITS = ("train", "valid", "test")
 SOURCE = Source(

@@ -10,8 +10,8 @@ from torch.nn import functional as F
 from experiments.data import models
 from experiments.data.partition import iid
 from experiments.data.sampling.sources import Loaded
+from experiments.data.supervised.losses import entropy
 from experiments.data.supervised.task import Supervised
-from experiments.data.tasks.text import entropy
 from tests.support import emulator, own_losses, values
 from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator
 

@@ -108,6 +108,21 @@ def test_file_with_a_split_and_a_general_word_as_its_name_is_held_out(tmp_path, 
     assert (task.targets.flatten().tolist(), task.test_targets.flatten().tolist()) == ([0] * 160, [1] * 80)
 
 
+def test_language_model_that_ends_in_a_softmax_gets_no_second_one(tmp_path, caplog):
+    (tmp_path / "a.txt").write_text("to be or not " * 40)
+
+    def measure(*last):
+        def model(vocabulary):
+            return torch.nn.Sequential(torch.nn.Embedding(vocabulary, vocabulary), *last)
+
+        task = text.text(str(tmp_path / "a.txt"), n=2, context=8, model=model)
+        x = task.initial()
+        return task.evaluate(x[None]), task.gradient(x.expand(2, -1), torch.arange(2), 0)
+
+    torch.testing.assert_close(measure(torch.nn.Softmax(-1)), measure())
+    assert "probabilities" not in caplog.text
+
+
 def test_shakespeare_partition_keeps_each_role_on_one_worker(tmp_path, monkeypatch):
     for title in ("Ham", "Egg"):
         play = PLAY.format(title=title, ann="I  \n" * 40 * len(title), bob=f"{title}! " * 50)
