@@ -30,10 +30,12 @@ class YRange:
             panel.autoscale_view(scalex=False)
 
 
-def cross_at_edge(panel: "Axes", points: Iterable[tuple[float, float]]) -> None:
-    """Draw a cross on the upper or lower edge for each point beyond it."""
+def cross_at_edge(panel: "Axes", points: Iterable[tuple[float, float]], grows: bool) -> None:
+    """Draw a cross on the upper or lower edge for each point beyond it. NaN is on the lower one if higher values are better."""
     for x, y in points:
         bottom, top = panel.get_ylim()
+        if math.isnan(y):
+            y = -math.inf if grows else math.inf
         height = (y - bottom) / (top - bottom)
         if height < 0 or height > 1:
             place = panel.get_xaxis_transform()

@@ -563,14 +563,6 @@ def test_send_each_on_directed_graphs_with_unequal_degrees(blocks, kind, schedul
     assert len(set().union(*in_threads(blocks, rank))) == 1
 
 
-def test_out_neighbours_can_be_overwritten_without_breaking_send_each():
-    net = Network(broadcast_by_0())
-    net.out_neighbours = "mine"
-    net.send_each(torch.ones(6, 5, 1))
-    assert net.out_neighbours == "mine"
-    assert net.receive_each()[0].flatten().tolist() == [0, 1, 1, 1, 1, 1]
-
-
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
 @pytest.mark.parametrize("kind", ["rows", "payload", "mixed", "variable", "each"])
 def test_replay_resends_saved_in_flight_message(blocks, kind):

@@ -55,9 +55,10 @@ def test_own_axes_still_follow_earlier_and_later_plots(runs, x):
     assert_same_axis(whole, stable)
 
 
-def test_a_diverged_point_is_crossed_at_the_edge(runs):
-    ax = experiments.compare(runs, x="lr").figure.axes[0]
-    assert ax.collections[-1].get_offsets().tolist() == [[10.0, 0.0]]
+@pytest.mark.parametrize(("y", "edge"), [("r2", 0.0), ("loss", 1.0)])
+def test_a_diverged_point_is_crossed_at_the_worse_edge(runs, y, edge):
+    ax = experiments.compare(runs, x="lr", y=f"eval/average/{y}").figure.axes[0]
+    assert ax.collections[-1].get_offsets().tolist() == [[10.0, edge]]
 
 
 def test_a_diverged_run_alone_is_shown_whole(runs):
