@@ -355,8 +355,9 @@ def _add(q: Payload, into: Tensor, weight: float) -> None:
     """
     if not into.is_cpu:
         q.add_to(into, weight)
-    else:
-        into.add_(q.dense(), alpha=weight)
+        return
+    for rows, *parts in split_for_cache(into, *q.parts()):
+        rows.add_(q.like(tuple(parts)).dense(), alpha=weight)
 
 
 def _write(q: Payload, out: Tensor) -> None:

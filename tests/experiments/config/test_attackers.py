@@ -91,7 +91,8 @@ def test_a_sweep_over_the_count_has_labels_and_a_numeric_axis(here, tolerance): 
     assert [job.config["algorithm"]["byzantine"] for job in read_jobs(Path("out"))] == [1, 2]
     plain = experiments.compare("out", figure=False)
     assert all(f"attack.count={count}" in row["label"] for count, row in zip((1, 2), plain.rows, strict=True))
-    assert not any("differ" in note or "neighbours" in note for note in plain.notes)
+    (optima,) = [note for note in plain.notes if "differ" in note or "neighbours" in note]
+    assert "the rows have different optima" in optima  # those of their honest workers
     against_count = experiments.compare("out", x="attack.count")
     assert list(against_count.grid.positions.values()) == [1, 2]
     assert against_count.grid.methods == ["robust_gossip"]
