@@ -1,5 +1,6 @@
 """Limits on configs, checked before a short input can expand beyond the memory or the stack."""
 
+import copy
 import itertools
 import math
 import re
@@ -40,6 +41,9 @@ def count_values(override: Override) -> int:
             raise ValueError(f"{override.input_line} has no end. Give the range a finite start and stop.")
         if steps > MOST_RUNS:
             return math.ceil(steps)
+    if getattr(sweep, "shuffle", False):  # listing it would use up the random numbers that decide the order of the jobs
+        override = copy.deepcopy(override)
+        vars(override.value())["shuffle"] = False
     return sum(1 for _ in override.sweep_string_iterator()) if override.is_sweep_override() else 1
 
 
