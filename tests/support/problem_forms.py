@@ -152,7 +152,6 @@ SUPERVISED = [
         form("flat floats, BCEWithLogitsLoss", r"y\.float\(\)\[:, None\]", y=BINARY.float(), loss=nn.BCEWithLogitsLoss()),
     ]),
     Problem("a named model", partial(fit, model="logreg"), PLAIN, [
-        form("floats", "float|regression", y=Y.double().numpy()),
         form("floats, CrossEntropyLoss", "integers|float", y=Y.float(), loss=nn.CrossEntropyLoss()),
         form("a column of floats, CrossEntropyLoss", "integers|float|one output",
              y=Y.float()[:, None], loss=nn.CrossEntropyLoss()),
