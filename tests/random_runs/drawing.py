@@ -108,6 +108,8 @@ def draw_command(rng):
     overrides = choose(METHODS, rng)
     for _, alternatives in topics[: rng.randint(2, 6)]:
         overrides += choose(alternatives, rng)
+    if "faults=pause" in overrides:  # it needs simulated time
+        overrides.insert(0, "cost=lan")
     return merge(overrides)
 
 
