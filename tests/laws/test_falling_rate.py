@@ -40,7 +40,10 @@ def test_an_exact_method_stays_at_the_optimum_when_the_rate_drops(name):
     factor = 1e-3
     worst = max(next(errors) for _ in range(3))
     rescale = getattr(algorithm, "rescale", None)
-    if rescale is False or (type(algorithm).__name__ in LEAVES and not rescale):
+    is_unscaled = rescale is False and not isinstance(
+        algorithm, gossip.SlowMo
+    )  # whose momentum vanishes at the optimum
+    if is_unscaled or (type(algorithm).__name__ in LEAVES and not rescale):
         assert worst > 1e-3
     else:
         assert worst < 100 * REACHED

@@ -91,7 +91,7 @@ def _average_under_new_head(rank, size, store, folder):
     model, optimizer = programs.wrap_body(transport, classes=5)
     head = model.head.weight.clone()
     with warnings.catch_warnings(action="ignore"):
-        gossip.load("ck.pt", optimizer, average=True)
+        gossip.load("ck.pt", optimizer, average=True, strict=False)  # rank 0 has another frozen head
     gossip.disconnect()
     return torch.equal(model.head.weight, head)
 
