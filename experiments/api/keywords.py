@@ -7,6 +7,7 @@ from typing import Any
 from omegaconf import OmegaConf
 
 import graphs
+from experiments._signatures import read_signature
 from experiments._words import ALIASES, MAIN_KEYWORDS, UNCLEAR_KEYWORDS
 from experiments.config.choice_names import find_choice, suggest_method
 from experiments.config.cli.diagnosis import find_missing_choice
@@ -16,7 +17,6 @@ from experiments.config.validation.schema import KEYS
 from experiments.record.provenance.settings import format_override
 from experiments.record.provenance.user_code import is_user_code
 from experiments.run_config import GROUPS
-from experiments.signatures import read_signature
 from gossip.run.penalty import HasProx
 
 # The choice that None stands for.

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import torch
 
+from experiments._signatures import read_signature
 from experiments.data.models import seeded
 from experiments.data.protocols import check_task
 from experiments.record.provenance.python_objects import _describe_task_part, describe_object
-from experiments.signatures import read_signature
 
 _FOR_MODELS = "A function without data must make a task, such as a gossip.Problem. For a model, pass train and test."
 
