@@ -136,8 +136,7 @@ def test_a_sweep_prints_each_warning_once_and_every_job_keeps_its_own(launcher, 
     (tmp_path / "loud.py").write_text(LOUD)
     (tmp_path / "conf" / "study").mkdir(parents=True)
     (tmp_path / "conf" / "study" / "mine.yaml").write_text("recipe: dpsgd")
-    (tmp_path / "conf" / "recipe").mkdir()
-    (tmp_path / "conf" / "recipe" / "dpsgd.yaml").write_text("rounds: 1")
+    (tmp_path / "conf" / "train.yaml").write_text("rounds: 1")
     options = [f"algorithm='{tmp_path}/loud.py:Loud',dfedprox", "seed=0,1", "study=mine"]
     options += [
         "n=8",

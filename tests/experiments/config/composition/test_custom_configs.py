@@ -8,7 +8,7 @@ import pytest
 from hydra import compose, initialize_config_dir
 
 from experiments import compare, train, tune
-from experiments.config.options import make_config, replace_config_dir
+from experiments.config.options import compose_cached, make_config, replace_config_dir
 from experiments.config.sweeps import sweep, swept_options
 from experiments.config.validation import unused
 from experiments.record import records
@@ -104,10 +104,25 @@ def test_a_file_that_would_have_no_effect_is_refused(name, text, word, message):
         config(word)
 
 
-def test_config_file_shadowed_by_a_built_in_one_warns():
-    write("study/demo", "n: 4")
-    with pytest.warns(UserWarning, match="study/demo.yaml is not used"):
-        config("study=demo")
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    "path", ["recipe/sampled_dpsgd", "recipe/easgd_baseline", "study/consensus", "study/choco_convex"]
+)
+def test_a_file_replaces_the_built_in_one_with_its_values_for_each_method(path):
+    group, name = path.split("/")
+    for each in (path, f"{group}/mine"):
+        write(each, "optimizer.lr: 0.03")
+    words = ["algorithm=choco", "compressor=topk"]
+    assert config(f"{group}={name}", *words) == config(f"{group}=mine", *words)
+
+
+def test_a_replaced_file_leaves_the_other_built_in_ones():
+    words = ("study=choco_convex_authors", "algorithm=choco", "compressor=topk")
+    gamma = compose_cached(words).algorithm.gamma
+    write("study/choco_convex", "n: 4")
+    write("algorithm/fedprox", "defaults: [dpsgd]")
+    assert compose_cached(tuple(replace_config_dir(["--config-dir", "conf", *words]))).algorithm.gamma == gamma
+    assert config("algorithm=fedprox")["algorithm"]["_target_"] == "gossip.DPSGD"
 
 
 def test_helper_keys_set_several_options_and_are_dropped_from_the_config():
