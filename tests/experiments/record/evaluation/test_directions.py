@@ -27,6 +27,8 @@ FIT = "eval/average/fit"
         ("accuracy_top3 top2 top_5 exact_match rougeL auc_roc mAP50 mIoU pearson matthews_corrcoef", True, True),
         ("valAcc accuracy/class_0 f1_macro recall@10 explained_variance val_r2", True, True),
         ("top1_error DiceLoss rmse mape perplexity bits_per_character cross_entropy suboptimality", False, True),
+        ("val_bce kl_div regret grad_norm optimality_gap misclassification_rate", False, True),
+        ("neg_regret regret_reduction generalization_gap", False, False),
         ("loss_dice accuracy_drop neg_log_loss sharpness acceleration", False, False),
         ("distance_correlation error_recall_class_0", False, False),
         ("dice_bce DiceCE dice_focal accuracy_disparity accuracy_range acc_forgetting", False, False),
