@@ -297,6 +297,13 @@ def test_a_resume_may_be_longer_and_have_another_batch_or_library(wrap, caplog):
     assert records.read("run").config["batch_size"] == 16
 
 
+def test_a_resume_may_have_other_paths_and_a_start(wrap, caplog):
+    names = "max_epoch nepochs start_epoch resume_from_checkpoint print_freq workers output_dir ckpt_path"
+    for value in (1, 2):
+        resume(wrap, **dict.fromkeys(names.split(), value))
+    assert (column("round"), caplog.messages) == ([1, 2], [])
+
+
 @pytest.mark.parametrize("logs", [False, True])
 def test_a_finished_run_that_starts_again_with_another_batch_keeps_its_label(wrap, logs):
     resume(wrap, batch_size=8)
