@@ -217,11 +217,6 @@ def upgrade_leaves(
     return leaves | {prefix + name: leaf for name, leaf in state.items()}
 
 
-def may_lack_buffers(version: int, layout: Mapping[str, Any] | None, buffers: Sequence[Tensor]) -> bool:
-    """Return whether a worker was saved without its model, which versions before 20 allowed even if that had buffers."""
-    return version < 20 and not buffers and not (layout or {}).get("keys")
-
-
 def _drop_step_counts(leaves: Mapping[str, Any], plain: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the optimizers' step counters (the leaves "made") from the state tensors of versions 1 to 4.
 

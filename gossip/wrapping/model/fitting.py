@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from gossip.checkpoint.description import strip_wrappers, view_parameters
 from gossip.checkpoint.lazy import map_tensors
-from gossip.checkpoint.migrations import infer_description, lists_frozen, may_lack_buffers, upgrade_leaves
+from gossip.checkpoint.migrations import infer_description, lists_frozen, upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model.model_row import ModelRow
@@ -207,7 +207,7 @@ def _match_buffers(state: WorkerState, row: ModelRow, current: dict[str, list[st
     """
     if state.buffers is None:
         return {}
-    if current and may_lack_buffers(state.version, state.layout, state.buffers):
+    if current and not state.buffers and not (state.layout or {}).get("keys"):
         log.warning(
             "The run was saved without model=, so its buffers are lost, and those of this model keep their values."
         )

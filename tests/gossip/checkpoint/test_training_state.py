@@ -6,7 +6,6 @@ import time
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 import torch
@@ -143,7 +142,6 @@ def test_a_checkpoint_that_would_lack_part_of_the_model_is_refused(wrap, path, l
     model = network()
     optimizer = wrap(SGD(model.parameters() if "running" in lost else model[1:].parameters()), None)
     for call in (
-        lambda: gossip.save(path, optimizer),
         lambda: gossip.load(path, optimizer, optional=True),
         lambda: next(optimizer.epochs(range(2), 1, checkpoint=path)),
         lambda: GossipState(optimizer),
@@ -154,6 +152,17 @@ def test_a_checkpoint_that_would_lack_part_of_the_model_is_refused(wrap, path, l
     assert not path.exists()
 
 
+def test_a_save_needs_no_keyword_if_an_extra_holds_the_model(wrap, path):
+    model, resumed = network(), network(1)
+    optimizer = wrap(SGD(model[1:].parameters()), None)
+    train(model, optimizer)
+    gossip.save(path, optimizer, weights=model.state_dict())
+    resumed.load_state_dict(gossip.load(path, wrap(SGD(resumed[1:].parameters()), None))["weights"])
+    assert_equal(weights_of(resumed), weights_of(model))
+    with pytest.raises(ValueError, match="Pass model= to wrap"):
+        gossip.save(path, optimizer, weights=resumed.state_dict())
+
+
 def test_a_model_that_its_optimizer_holds_whole_needs_no_keyword(wrap, path, caplog):
     model = nn.Linear(4, 3)
     gossip.save(path, wrap(SGD(model.named_parameters()), None))
@@ -161,15 +170,16 @@ def test_a_model_that_its_optimizer_holds_whole_needs_no_keyword(wrap, path, cap
     assert not caplog.text
 
 
-def test_a_former_checkpoint_without_buffers_loads_and_is_exported_only_on_request(wrap, path, caplog):
+@pytest.mark.parametrize("version", [19, 20])
+def test_a_refused_save_keeps_the_training_and_is_exported_only_on_request(wrap, path, caplog, version):
     model, resumed = network(), network(1)
     optimizer = wrap(SGD(model.named_parameters()), None)
     train(model, optimizer)
-    with mock.patch("gossip.wrapping.saving.refuse_partial_checkpoint"):
+    with pytest.raises(ValueError, match="would lack .*running_mean. Pass model= to wrap. The rest .* is saved"):
         gossip.save(path, optimizer)
     table = gossip.checkpoint.read(path)
-    table["workers"][0]["gossip_version"] = 19
-    gossip.checkpoint.write(path, table | {"version": 19})
+    table["workers"][0]["gossip_version"] = version
+    gossip.checkpoint.write(path, table | {"version": version})
     with pytest.raises(gossip.CheckpointError, match="does not hold the buffers 1.running_mean.*strict=False"):
         gossip.export(path, model=resumed)
     assert_equal(dict(gossip.export(path, model=model, strict=False)), weights_of(model))
