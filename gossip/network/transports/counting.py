@@ -1,7 +1,9 @@
 """Counts the collectives of a training script, which the other ranks must make too."""
 
 import contextlib
+import sys
 import threading
+import traceback
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -11,6 +13,7 @@ import torch.distributed as dist
 
 _CALLS: Counter[int] = Counter()  # by thread
 _UNCOUNTED: set[int] = set()  # threads
+_MODULES = ("torch.distributed.distributed_c10d", "gossip.network.transports.transport")
 
 
 def count_call() -> None:
@@ -84,6 +87,12 @@ class ScriptCollectives:
             if (group := reference()) is not None:
                 total += group._get_sequence_number_for_group()
         return total
+
+    def is_in_call(self) -> bool:
+        """Return whether the script is now inside torch.distributed or a transport. Torch does not tell when a call ends."""
+        frame = sys._current_frames().get(self._thread)
+        callers = traceback.walk_stack(frame) if frame else ()
+        return any(caller.f_globals.get("__name__") in _MODULES for caller, _ in callers)
 
 
 def _find_groups(ranks: Sequence[int]) -> Iterator[dist.ProcessGroup]:

@@ -14,6 +14,7 @@ from gossip.utils.once import is_first_mention
 
 log = logging.getLogger("gossip")
 IN_MEETING = -1  # in place of a worker's steps
+IN_COLLECTIVE = -2  # likewise; it counts as 0 steps, as the call may have ended since the note
 ADVICE = "To let a worker run ahead, loop over optimizer.epochs or optimizer.until, or pass max_lead=None to wrap."
 
 
@@ -21,7 +22,8 @@ class Lead:
     """Counts a worker's steps since the script's last collective, and waits while they exceed a neighbour's by `bound`.
 
     The workers tell each other their `Pace` in notes. A neighbour that has entered a collective before this worker waits there,
-    and so holds nobody back. That lets loops of different lengths reach a meeting, a sum or a barrier.
+    and so holds nobody back. That lets loops of different lengths reach a meeting, a sum or a barrier. Some ranks leave a
+    broadcast or a gather before all have entered it, so a neighbour that stays in one holds nobody back either.
 
     Args:
         live: the worker's clock.
@@ -36,6 +38,7 @@ class Lead:
         self._offset = -self._collectives.read_total()
         self._pace = Pace()
         self._is_in_meeting = False
+        self._blocked: dict[int, Pace] = {}  # the neighbours that have stayed in a collective
         live.read_pace = self._read_pace
 
     def _read_pace(self) -> Pace:
@@ -44,7 +47,9 @@ class Lead:
         calls = self._collectives.read_total() + self._offset
         if self._is_in_meeting:
             return Pace(calls, IN_MEETING)
-        return pace if pace.calls == calls else Pace(calls)
+        if pace.calls == calls:
+            return pace
+        return Pace(calls, IN_COLLECTIVE if self._collectives.is_in_call() else 0)
 
     def count_step(self, live: Live) -> None:
         """Count a step, and tell the neighbours so often that they miss less than half of the bound."""
@@ -72,13 +77,19 @@ class Lead:
             PeerError: a neighbour lives, but has taken no step for as long as `finish` would wait.
         """
         begun = time.monotonic()
+        heartbeat = compute_heartbeat_interval(live.timeout)
         with live.lock:
             while behind := self._list_behind(live):
                 live.check()
                 seconds = time.monotonic() - begun
+                paces = {peer: live.edges[peer].peer_pace for peer in behind}
+                blocked = {peer: pace for peer, pace in paces.items() if pace.steps == IN_COLLECTIVE}
+                if blocked and seconds > heartbeat:  # so their notes are newer than the wait
+                    self._blocked |= blocked
+                    continue
                 if seconds > live.timeout / 10:
                     self._report(live, behind[0], seconds)
-                live.lock.wait(compute_heartbeat_interval(live.timeout))
+                live.lock.wait(heartbeat)
             live.waited += time.monotonic() - begun
 
     def _list_behind(self, live: Live) -> list[int]:
@@ -94,9 +105,10 @@ class Lead:
         return [
             peer
             for peer, (calls, steps) in paces.items()
-            if own.steps - (steps if calls == own.calls else 0) >= self._bound
+            if own.steps - (max(steps, 0) if calls == own.calls else 0) >= self._bound
             and calls <= own.calls
             and steps != IN_MEETING
+            and self._blocked.get(peer) != (calls, steps)
             and not live.progress.finished[peer]
         ]
 

@@ -107,6 +107,22 @@ def test_a_worker_that_waits_for_the_others_holds_nobody_back(tmp_path):
     assert values(launch(_take_uneven_loops, 3, tmp_path)) == [80, 0, 36]
 
 
+def _reach_one_way_collectives(rank, size, store):
+    """Rank 1 leaves each call while rank 0 still waits in it for rank 2."""
+    transport = gossip.connect(rank, size, store, timeout=20)
+    optimizer, _, step = start(transport)
+    for broadcast in (dist.broadcast, transport.broadcast_, dist.broadcast):
+        step(6 + 12 * rank)
+        broadcast(torch.ones(1), 0)
+    steps = optimizer.finish()["steps"]
+    gossip.disconnect()
+    return steps
+
+
+def test_uneven_loops_pass_a_collective_that_some_ranks_leave_early(tmp_path):
+    assert values(launch(_reach_one_way_collectives, 3, tmp_path)) == [18, 54, 90]
+
+
 def _outlive_neighbour(rank, size, store):
     optimizer, _, step = start(gossip.connect(rank, size, store, timeout=NEVER))
     step()
