@@ -101,13 +101,15 @@ def sort_into_splits(files: Sequence[Path], root: Path, *, warns: bool = True) -
 def hold_out_matches(data_files: str | Sequence[str]) -> dict[str, list[str]] | None:
     """Return `data_files` by the splits of `datasets`, or None if these local paths or patterns match only training files."""
     patterns = [data_files] if isinstance(data_files, str) else data_files
-    matches = ([text] if os.path.isfile(text) else sorted(glob.glob(text, recursive=True)) for text in patterns)
+    matches = [[text] if os.path.isfile(text) else sorted(glob.glob(text, recursive=True)) for text in patterns]
     files = [Path(name).absolute() for names in matches for name in names if os.path.isfile(name)]
     if len(set(files)) < 2:
         return None
     splits = sort_into_splits(files, Path(os.path.commonpath(files)), warns=False)
     if splits["train"] == files:
         return None
+    if unmatched := [text for text, names in zip(patterns, matches) if not names]:
+        raise ValueError(f"data_files has {unmatched[0]}, which matches no local file.")
     names = {"train": "train", "val": "validation", "test": "test"}
     return {names[split]: [glob.escape(str(file)) for file in part] for split, part in splits.items() if part}
 

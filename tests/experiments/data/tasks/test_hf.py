@@ -182,6 +182,8 @@ def test_a_pattern_of_files_holds_out_the_test_file(datasets, tmp_path, encoding
     if stated:
         with pytest.raises(ValueError, match="task.encoding="):
             load()
+    with pytest.raises(ValueError, match="trian2.txt, which matches no"):
+        load(data_files=[f"{tmp_path}/{name}.txt" for name in ("train", "trian2", "test")], encoding=stated)
 
 
 def test_plain_tables_keep_their_texts_exactly(datasets, tmp_path):
