@@ -77,6 +77,16 @@ def refuse_hidden(config: Any) -> None:
             raise ValueError(_ask_for(key))
 
 
+def refuse_swept(overrides: Iterable[str]) -> None:
+    """Raise ValueError if an override sweeps over credentials, as its runs would pass for repetitions of one."""
+    for override in hide_in_overrides(overrides):
+        if "},${oc.env:" in override and is_credential(key := read_target(override), "a value"):
+            raise ValueError(
+                f"{key} is a credential by its name, so records mask it and cannot tell the runs of this sweep apart. "
+                "Rename the option, so that it does not end in token, secret, password or api_key."
+            )
+
+
 def hide_in_overrides(overrides: Iterable[str]) -> list[str]:
     """Return the overrides as `move_to_environment` does, but leave the environment as it is.
 

@@ -84,6 +84,15 @@ def test_a_sweep_that_is_continued_leaves_no_trace(given, project, here):  # noq
     assert find_leaks() == []
 
 
+def test_a_sweep_over_a_masked_option_is_refused(project, here):  # noqa: F811
+    credentials.refuse_swept(
+        ["task.token=a", "task.eos_token=a,b", "task.think_token='<a>','<b>'", "task.token=null,a"]
+    )
+    with pytest.raises(SystemExit, match="task.token is a credential by its name"):
+        here("-m", *SMALL, f"task.token={TOKEN},other", "hydra/launcher=basic")
+    assert find_leaks() == []
+
+
 @pytest.mark.integration
 def test_a_resume_and_an_export_read_it_again_or_name_it(project, here, capsys):  # noqa: F811
     here(*SMALL, f"task.token={TOKEN}", "checkpoint_every=2", "hydra.run.dir=a")
