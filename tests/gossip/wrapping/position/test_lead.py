@@ -112,7 +112,7 @@ def _reach_one_way_collectives(rank, size, store):
     transport = gossip.connect(rank, size, store, timeout=20)
     optimizer, _, step = start(transport)
     for broadcast in (dist.broadcast, transport.broadcast_, dist.broadcast):
-        step(6 + 12 * rank)
+        step([6, 12, 40][rank])
         broadcast(torch.ones(1), 0)
     steps = optimizer.finish()["steps"]
     gossip.disconnect()
@@ -120,7 +120,7 @@ def _reach_one_way_collectives(rank, size, store):
 
 
 def test_uneven_loops_pass_a_collective_that_some_ranks_leave_early(tmp_path):
-    assert values(launch(_reach_one_way_collectives, 3, tmp_path)) == [18, 54, 90]
+    assert values(launch(_reach_one_way_collectives, 3, tmp_path)) == [18, 36, 120]
 
 
 def _outlive_neighbour(rank, size, store):
