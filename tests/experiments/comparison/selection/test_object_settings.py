@@ -141,6 +141,17 @@ def test_scheduler_is_the_only_difference_from_a_constant_rate(tmp_path):
     assert "also differ" not in notes
 
 
+def test_scheduled_parameter_groups_are_named_after_their_factory(tmp_path):
+    def groups(parameters):
+        return SGD([{"params": [p], "weight_decay": 0.1 * (p.ndim > 1)} for p in parameters], lr=0.5)
+
+    for factory in (partial(SGD, lr=0.5), groups):
+        record(
+            tmp_path, 0, 0, algorithm=gossip.DPSGD(gossip.scheduled(factory, partial(lr_scheduler.StepLR, step_size=5)))
+        )
+    assert compare(tmp_path)[0] == {"DPSGD SGD": 1, "DPSGD groups": 1}
+
+
 def test_closure_over_a_setting_and_the_seed(tmp_path):
     def make(scale, s):
         return lambda: (torch.manual_seed(s), Net(scale))[1]
