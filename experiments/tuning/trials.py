@@ -173,7 +173,7 @@ class Trials:
         found = former_searches.find_revised(key, self._results, self._find_traits)
         if found is None and dump(key.arguments) in self._identified:
             self._add_outdated_reason(
-                "your data, code or config files have changed since, or the library has corrected a result"
+                "your data, code or config files have changed since, or the library has corrected a result or changed a default"
             )
             return
         if found is None:
