@@ -177,7 +177,8 @@ def _stable(
     """Return whether gossip is stable in a trial of `rounds` rounds.
 
     With at least `enough` rounds, disagreement and compression error must be vanishing. With fewer, the error need only shrink.
-    If `is_lenient`, it also suffices that both fall clearly, as their ratio is too noisy to justify a warning.
+    If `is_lenient`, it also suffices that both fall clearly, as their ratio is too noisy to justify a warning. In a short
+    trial the error may then rest on a plateau, where rounding would decide whether it shrinks.
     """
     return _run_trial(_Trial(algorithm, schedule.digest, d, rounds, enough, is_lenient, schedule))
 
@@ -234,7 +235,7 @@ def _run_trial(trial: _Trial) -> bool:
     if late_error < 1e-9 * late_disagreement:  # the compression is lossless, or its error unknown
         return late_disagreement < 1.3 * disagreement
     if rounds < enough:
-        return late_error < error
+        return late_error < (1.3 if trial.is_lenient else 1) * error
     if trial.is_lenient and late_error < 0.5 * error and late_disagreement < 0.5 * disagreement:
         return True
     return late_error < 0.95 * error and late_error / late_disagreement < max(0.05, 1.3 * error / disagreement)

@@ -485,3 +485,9 @@ def test_compressed_gossip_preserves_the_mean(cls):
 def test_check_of_rand_k_agrees_with_its_mean_square_limit(gamma, is_unstable):
     """The second moments follow a linear recursion, which is stable up to 0.0151. CHOCO-SGD's authors use 0.01."""
     assert gamma_is_unstable(Choco(compressor=gossip.RandK(0.01), gamma=gamma), graphs.ring(9), 2000) is is_unstable
+
+
+@pytest.mark.parametrize("gamma", [0.79, 0.8, 0.81])
+def test_error_on_a_plateau_is_no_divergence(gamma):
+    """This is the setting of recipe=choco_sign."""
+    assert not gamma_is_unstable(Choco(compressor=gossip.Sign(), gamma=gamma), graphs.ring(16), 9610)
