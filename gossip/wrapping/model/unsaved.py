@@ -1,23 +1,29 @@
 """Finds what a checkpoint would lose of a model that `wrap` has not got."""
 
 import gc
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 
+import torch
 from torch import Tensor, nn
 
+from gossip.checkpoint.lazy import map_tensors
 from gossip.wrapping.model.changes import has_plain_values
 from gossip.wrapping.model.parameters import local_shard
 
 
-def _locate(tensor: object) -> int | None:
-    """Return the address of a tensor's values, which it shares with its entry in a state dict."""
-    return local_shard(tensor).data_ptr() if isinstance(tensor, Tensor) and has_plain_values(tensor) else None
+def _is_among(tensor: Tensor, stored: Iterable[Tensor]) -> bool:
+    """Return whether one of `stored` has this tensor's values."""
+    if not has_plain_values(tensor):
+        return False
+    values = local_shard(tensor)
+    alike = (local_shard(each) for each in stored if each.shape == tensor.shape and has_plain_values(each))
+    return any(values.equal(each.to(values.device)) for each in alike)
 
 
 def find_unsaved(params: Collection[Tensor], saved: Collection[Tensor], extras: Iterable[object] = ()) -> str:
     """Return the name of a buffer or parameter that is not `saved` but shares a module with one of `params`, or "".
 
-    The state dicts among a checkpoint's `extras` count as saved.
+    A tensor whose values are among a checkpoint's `extras` counts as saved.
     A parameter does not know its module, so all objects are searched.
 
     >>> layer = nn.BatchNorm1d(2)
@@ -28,7 +34,8 @@ def find_unsaved(params: Collection[Tensor], saved: Collection[Tensor], extras: 
     if not {id(p) for p in params} <= set(map(id, objects)):  # `gc.freeze` hides them, and their modules too
         return "BatchNorm's statistics"
     modules = [each for each in objects if issubclass(type(each), nn.Module) and "_modules" in vars(each)]
-    stored = {_locate(value) for each in extras if isinstance(each, Mapping) for value in each.values()} - {None}
+    stored: list[Tensor] = []
+    map_tensors(stored.append, list(extras), torch.is_tensor)
     for root in modules:
         parts = dict(nn.Module.named_modules(root))
         if not any(p in params for part in parts.values() for p in part._parameters.values()):
@@ -37,6 +44,6 @@ def find_unsaved(params: Collection[Tensor], saved: Collection[Tensor], extras: 
             for name, tensor in (*part._parameters.items(), *part._buffers.items()):
                 if tensor is None or tensor in saved or name in part._non_persistent_buffers_set:
                     continue
-                if _locate(tensor) not in stored:
+                if not _is_among(tensor, stored):
                     return ".".join(filter(None, (type(root).__name__, path, name)))
     return ""

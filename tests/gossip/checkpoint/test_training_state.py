@@ -159,8 +159,9 @@ def test_a_save_needs_no_keyword_if_an_extra_holds_the_model(wrap, path):
     gossip.save(path, optimizer, weights=model.state_dict())
     resumed.load_state_dict(gossip.load(path, wrap(SGD(resumed[1:].parameters()), None))["weights"])
     assert_equal(weights_of(resumed), weights_of(model))
+    gossip.save(path, optimizer, state={"model": {name: each.clone() for name, each in model.state_dict().items()}})
     with pytest.raises(ValueError, match="Pass model= to wrap"):
-        gossip.save(path, optimizer, weights=resumed.state_dict())
+        gossip.save(path, optimizer, weights=network(1).state_dict())
 
 
 def test_a_model_that_its_optimizer_holds_whole_needs_no_keyword(wrap, path, caplog):
