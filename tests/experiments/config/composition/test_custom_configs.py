@@ -95,6 +95,8 @@ def test_a_mistake_in_a_file_gets_the_message_of_the_command_line(mistake):
         ("study/s", "width: 4", "study=s", "In study/s.yaml: there is no key width"),
         ("study/s", "n: [4", "study=s", "study/s.yaml cannot be read"),
         ("recipe/r", "- n=4", "recipe=r", "pass recipe=.*conf/recipe/r.yaml"),
+        ("algorithm/choco", "defaults: [choco, _self_]", "algorithm=choco", "names itself.*another name"),
+        ("recipe/dpsgd", "defaults: [/recipe/dpsgd@_here_]", "recipe=dpsgd", "names itself.*another name"),
         ("study/s", "n: 4", "+unused=4", r"\+unused=4: there is no key unused"),
     ],
 )
@@ -114,6 +116,13 @@ def test_a_file_replaces_the_built_in_one_with_its_values_for_each_method(path):
         write(each, "optimizer.lr: 0.03")
     words = ["algorithm=choco", "compressor=topk"]
     assert config(f"{group}={name}", *words) == config(f"{group}=mine", *words)
+
+
+def test_an_exact_copy_of_a_study_keeps_its_values_for_each_method():
+    write("study/choco_convex", "")
+    Path("conf/study/choco_convex.yaml").write_bytes((train.CONF / "study/choco_convex.yaml").read_bytes())
+    words = ["--config-dir", "conf", "study=choco_convex", "recipe=choco_topk"]
+    assert compose_cached(tuple(replace_config_dir(words))).algorithm.gamma == 0.04
 
 
 def test_a_replaced_file_leaves_the_other_built_in_ones():
