@@ -121,7 +121,7 @@ def test_only_affected_tasks_get_two_rows_new_trials_and_a_warning(release, name
     assert len(Path(f"{name}_search/trials.jsonl").read_text().splitlines()) == 1 + is_affected
     said = []
     run(make_config(programs.run_options(name), rounds=3, resume=f"{name}/0"), Path("resumed"), say=said.append)
-    assert ("mixes two methods" in "".join(said)) == is_affected
+    assert ("later values are not comparable" in "".join(said)) == is_affected
 
 
 def test_former_runs_without_a_collate_function_share_a_row(tmp_path):

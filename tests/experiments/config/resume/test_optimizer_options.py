@@ -1,6 +1,7 @@
 """A resumed run keeps the optimizer's options that the user leaves out, and refuses those that the user changes."""
 
 import shutil
+from functools import partial
 
 import pytest
 import torch
@@ -125,6 +126,24 @@ def test_checkpoint_without_a_record_refuses_a_factory_that_reads_another_rate(s
     monkeypatch.setitem(globals(), "rate", 0.01)
     with pytest.raises(ValueError, match="optimizer.lr=0.03 before and 0.01 now"):
         experiments.run(rounds=4, resume=moved, **options)
+
+
+@pytest.mark.parametrize("schedule", [{}, {"warmup_steps": 2}])
+def test_resume_refuses_parameter_groups_with_another_rate(schedule, tmp_path, monkeypatch):
+    def make_optimizer(parameters):
+        matrices, vectors = ([p for p in parameters if (p.ndim > 1) is is_matrix] for is_matrix in (True, False))
+        groups = [{"params": matrices}, {"params": vectors, "weight_decay": 0.0}]
+        return torch.optim.AdamW(groups, lr=rate, weight_decay=0.1)
+
+    x = torch.arange(72.0).view(24, 3).sin()
+    data = x, x.argmax(1)
+    options = {"n": 4, "batch": 2, "progress": False, "folder": tmp_path, "optimizer": make_optimizer, **schedule}
+    train_for = partial(experiments.run, "logreg", data, data, checkpoint_every=2, **options)
+    begun = str(train_for(rounds=2).folder)
+    torch.testing.assert_close(train_for(rounds=4, resume=begun).models, train_for(rounds=4).models)
+    monkeypatch.setitem(globals(), "rate", 0.01)
+    with pytest.raises(ValueError, match="optimizer.lr=0.03 before and 0.01 now"):
+        train_for(rounds=4, resume=begun)
 
 
 def test_weight_decay_that_the_run_applies_itself_is_no_change():

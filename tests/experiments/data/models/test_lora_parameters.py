@@ -108,7 +108,7 @@ def test_task_from_python_resumes_with_a_frozen_head(tmp_path, monkeypatch, capl
     assert records.read(half.folder).header["revisions"] == [1]
     resumed = run(4, resume=str(half.folder))
     torch.testing.assert_close(resumed.model.state_dict(), unbroken.model.state_dict())
-    assert "mixes two methods" not in caplog.text
+    assert "later values are not comparable" not in caplog.text
 
 
 @pytest.mark.parametrize("freezes", [False, True])

@@ -149,7 +149,7 @@ def test_resumed_run_reports_changes_and_records_both_revisions():
     assert records.read(Path("mixed")).header["revisions"] == [0, REVISION]
     Path("d.csv").write_text(Path("d.csv").read_text().replace("6,", "5,"))
     run(make_config(words, rounds=3, resume="first"), Path("edited"), say=said.append)
-    assert "mixes two methods" in "".join(said)
+    assert "later values are not comparable" in "".join(said)
     assert "the content of d.csv has changed" in "".join(said)
 
 
