@@ -16,8 +16,9 @@ def _is_among(tensor: Tensor, stored: Iterable[Tensor]) -> bool:
     if not has_plain_values(tensor):
         return False
     values = local_shard(tensor)
-    alike = (local_shard(each) for each in stored if each.shape == tensor.shape and has_plain_values(each))
-    return any(values.equal(each.to(values.device)) for each in alike)
+    kind = tensor.shape, tensor.dtype
+    alike = (local_shard(each) for each in stored if (each.shape, each.dtype) == kind and has_plain_values(each))
+    return any(values.allclose(each.to(values.device), rtol=0, atol=0, equal_nan=True) for each in alike)
 
 
 def find_unsaved(params: Collection[Tensor], saved: Collection[Tensor], extras: Iterable[object] = ()) -> str:

@@ -159,7 +159,9 @@ def test_a_save_needs_no_keyword_if_an_extra_holds_the_model(wrap, path):
     gossip.save(path, optimizer, weights=model.state_dict())
     resumed.load_state_dict(gossip.load(path, wrap(SGD(resumed[1:].parameters()), None))["weights"])
     assert_equal(weights_of(resumed), weights_of(model))
-    gossip.save(path, optimizer, state={"model": {name: each.clone() for name, each in model.state_dict().items()}})
+    model[1].running_mean[0] = torch.nan
+    copies = {name: each.clone() for name, each in model.state_dict().items()}
+    gossip.save(path, optimizer, small=model[1].running_var.to(torch.float8_e4m3fn), state={"model": copies})
     with pytest.raises(ValueError, match="Pass model= to wrap"):
         gossip.save(path, optimizer, weights=network(1).state_dict())
 
