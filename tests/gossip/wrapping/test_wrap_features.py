@@ -1241,7 +1241,7 @@ def test_step_and_state_access_raise_inside_average_model(alone):
         lambda: optimizer.average_model().__enter__(),
     ):
         with (
-            pytest.raises(RuntimeError, match=r"inside average_model\(\).*Leave the block first"),
+            pytest.raises(RuntimeError, match=r"inside average_model\(\).*Leave the block first.*out of that hook"),
             optimizer.average_model(),
         ):
             forbidden()
