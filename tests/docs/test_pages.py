@@ -184,6 +184,14 @@ def test_links_and_anchors_resolve(path):
         assert not anchor or anchor in anchors(target), target
 
 
+def test_examples_prepare_each_import_of_pyg():
+    """Running them would not show this, as an earlier test may have imported PyG."""
+    codes = [block.code for path in PAGES for block in parse(page(path))]
+    heads = [parts[0] for code in codes if len(parts := re.split("(?:from|import) torch_geometric", code)) > 1]
+    assert heads
+    assert all("import_pyg()" in head for head in heads)
+
+
 def find_links_to_source(text):
     """The linked Python files, but for examples, and the algorithms and compressors whose links the site leads to their pages."""
     return [
