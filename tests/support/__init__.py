@@ -95,6 +95,7 @@ def launch(function, size: int, folder: Path, *args, timeout: float = PATIENCE, 
 def _import_and_fork(_rank, _size, _store, imports, *arguments) -> list[Outcome]:
     with warnings.catch_warnings(action="ignore"):  # libraries warn of each other's deprecations
         import_for_good(*imports)
+    allow_forks()  # Importing transformers can start a thread.
     multiprocessing.current_process().daemon = False  # a daemon may have no children
     return _run_ranks(multiprocessing.get_context("fork"), *arguments)
 
