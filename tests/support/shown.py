@@ -12,7 +12,8 @@ def check_records(folder):
         assert run.complete, run.status
         if "eval/average/accuracy" not in run.rows[-1]:  # a `gossip.Problem`
             first, *_, last = (row["eval/average/gradient_norm"] for row in run.rows)
-            has_minibatches = run.header["setup"]["task"]["_size"]  # their noise remains at a constant rate
+            # Their noise remains at a constant rate.
+            has_minibatches = run.header["setup"]["task"]["_size"] or run.config["task"].get("draw")
             assert last < (0.05 * first if has_minibatches else 1e-4), run.status.get("overrides")
             continue
         reached = {key: run.rows[-1][key] for key in LEAST}
