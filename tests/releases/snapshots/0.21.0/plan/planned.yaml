@@ -1,0 +1,16 @@
+- task=quadratic
+- n=4
+- optimizer.lr=0.1
+- track=off
+- progress=false
+- track=off
+- progress=false
+- recipe=choco_nearest
+- algorithm=corrected_choco
+- compressor.bits=3
+- topology=ring
+- local_steps=1
+- overlap=true
+- optimizer.lr=0.2
+- cost=wan
+- cost.work.seconds=0.01

@@ -1,0 +1,8 @@
+- n=4
+- rounds=2
+- track=off
+- progress=False
+- algorithm=choco
+- compressor=topk
+- algorithm.gamma=0.01
+- seed=0
