@@ -1,5 +1,6 @@
 """Every setting changes a run's results, is refused, or gets a note."""
 
+import gc
 import pickle
 import warnings
 
@@ -89,6 +90,8 @@ def find_silent(algorithm, clock, settings):
     if clock == "live":
         assert run(composed) == plain  # or any setting would seem to have an effect
     changed = {setting: run(composed, setting) for setting in settings}
+    if clock == "live":
+        gc.collect()  # The runs' process groups are in cycles, and their threads would pile up.
     assert any(changed.values())
     return [setting for setting, each in changed.items() if each and each[0] == plain[0] and each[1] <= plain[1]]
 
