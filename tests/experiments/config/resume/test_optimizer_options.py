@@ -128,21 +128,31 @@ def test_checkpoint_without_a_record_refuses_a_factory_that_reads_another_rate(s
         experiments.run(rounds=4, resume=moved, **options)
 
 
-@pytest.mark.parametrize("schedule", [{}, {"warmup_steps": 2}])
-def test_resume_refuses_parameter_groups_with_another_rate(schedule, tmp_path, monkeypatch):
+@pytest.mark.parametrize("form", ["plain", "warm-up", "own scheduler", "one group's rate", "row-wise"])
+def test_resume_refuses_parameter_groups_with_another_rate(form, tmp_path, monkeypatch):
     def make_optimizer(parameters):
         matrices, vectors = ([p for p in parameters if (p.ndim > 1) is is_matrix] for is_matrix in (True, False))
         groups = [{"params": matrices}, {"params": vectors, "weight_decay": 0.0}]
-        return torch.optim.AdamW(groups, lr=rate, weight_decay=0.1)
+        if form == "one group's rate":
+            groups[0]["lr"] = 0.03
+        optimizer = torch.optim.AdamW(groups, lr=rate, weight_decay=0.1)
+        return (
+            (optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9))
+            if form == "own scheduler"
+            else optimizer
+        )
 
+    if form == "row-wise":  # as in the runs of 0.20.0
+        make_optimizer.row_wise = True
     x = torch.arange(72.0).view(24, 3).sin()
     data = x, x.argmax(1)
-    options = {"n": 4, "batch": 2, "progress": False, "folder": tmp_path, "optimizer": make_optimizer, **schedule}
+    options = {"n": 4, "batch": 2, "progress": False, "folder": tmp_path, "optimizer": make_optimizer}
+    options |= {"warmup_steps": 2} if form == "warm-up" else {}
     train_for = partial(experiments.run, "logreg", data, data, checkpoint_every=2, **options)
     begun = str(train_for(rounds=2).folder)
     torch.testing.assert_close(train_for(rounds=4, resume=begun).models, train_for(rounds=4).models)
     monkeypatch.setitem(globals(), "rate", 0.01)
-    with pytest.raises(ValueError, match="optimizer.lr=0.03 before and 0.01 now"):
+    with pytest.raises(ValueError, match="optimizer.lr=0.03 before and .*0.01.? now"):
         train_for(rounds=4, resume=begun)
 
 
