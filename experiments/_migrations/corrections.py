@@ -72,6 +72,7 @@ RELEASES = {
     14: "0.19.0",
     15: "0.20.0",
     16: "0.21.0",
+    17: "0.22.0",
 }
 REVISION = max(RELEASES)
 # A header field: the last revision that has changed this optimizer's results, or 0.

@@ -75,6 +75,8 @@ Version 20 names the classes in `run` by the modules of 0.21.0. It added `optimi
 that its optimizer was built with. A run has `python`, the version on which the hashes in `run` depend. Among the extras, a
 `frozendict` is a tagged tuple. Some random schedules draw other rounds of the same law, so `schedule` digests those.
 
+Version 21 changed only the records beside the checkpoints.
+
 The note of `rotation.py` has its own version. Version 2 added that field and `inode`, which is unknown in version 1.
 """
 
@@ -91,7 +93,7 @@ from gossip.checkpoint.lazy import compute_contiguous_strides, load_tensors, map
 from gossip.checkpoint.schema import explain_load_errors
 from gossip.state.average import SINGULAR
 
-VERSION = 20
+VERSION = 21
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:

@@ -201,7 +201,7 @@ def test_missing_checkpoint_error_names_the_path(tmp_path):
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        ({"version": 0}, r"d\.pt is a checkpoint of version 0.*reads versions 1 to 20"),
+        ({"version": 0}, r"d\.pt is a checkpoint of version 0.*reads versions 1 to 21"),
         ({"weights": torch.zeros(1)}, r"d\.pt is a file of torch.save, but not a gossip checkpoint"),
         ([1, 2], "not a gossip checkpoint"),
     ],
