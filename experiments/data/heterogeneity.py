@@ -97,7 +97,7 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
     if not supports(task, HasBatches) or isinstance(task.batches, LazyBatches):
         result = task.gradient(x, torch.tensor([worker]), 0)
         return (result if isinstance(result, Tensor) else result[0])[0].cpu().double()
-    rule, fits = task._loss_rule if isinstance(task, Supervised) else (None, True)
+    rule, fits = task.evaluator.loss_rule if isinstance(task, Supervised) else (None, True)
     task = cast("Any", copy.copy(task))
     part = task.partition[worker]
     workers = torch.tensor([worker])

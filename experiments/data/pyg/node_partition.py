@@ -13,7 +13,7 @@ from torch import Tensor
 from experiments.data.partition import Partition
 from experiments.data.partition.graph_cut import cut
 from experiments.data.pyg.node_data import get_node_fields
-from experiments.data.supervised.task import split
+from experiments.data.supervised.splitting import split
 from gossip.utils.caveat import Caveat
 from graphs import Topology
 from graphs.io.convert import join

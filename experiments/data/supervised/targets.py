@@ -46,6 +46,11 @@ def are_distributions(rows: Tensor) -> bool:
     return rows.ndim > 1 and rows.shape[1] > 1 and bool((rows >= 0).all() & ((rows.sum(1) - 1).abs() < 1e-3).all())
 
 
+def decode_one_hot(targets: Any, axis: int | None) -> Any:
+    """Return the class numbers of targets that are one-hot along `axis`, and any other targets unchanged."""
+    return targets.argmax(axis) if axis and is_one_hot(targets, axis) else targets
+
+
 def find_one_hot_axis(*blocks: Any) -> int | None:
     """Return the axis, 1 or −1, along which all blocks of targets are one-hot, or None."""
     return next((axis for axis in (1, -1) if all(is_one_hot(block, axis) for block in blocks)), None)

@@ -4,7 +4,7 @@ On a GPU, `task=hf` pads every training batch to the length of the longest train
 RoBERTa, XLM-RoBERTa, CamemBERT, DistilBERT, ALBERT and ELECTRA.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -12,9 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from experiments.data.models.serialization import is_peft_model
-from experiments.data.sampling.sources import Source
 from experiments.data.supervised.task import Supervised
-from gossip.oracle.calls import Batch
 
 # These models of transformers only add the mask to their attention scores. Others also derive positions or windows from it.
 TAKE_4D_MASKS = {"albert", "bert", "camembert", "distilbert", "electra", "roberta", "xlm-roberta"}
@@ -58,14 +56,9 @@ class TextClassification(Supervised):
 
     padding: Padding | None = None
 
-    def prepared(self, batch: Batch, worker: int, step: int) -> Batch:
-        inputs, targets = batch
-        if self.padding is not None:
-            inputs = self.padding.apply(inputs)
-        return super().prepared((inputs, targets), worker, step)
-
-    def _is_collated_by_block(self, samples: Source) -> bool:
-        return self.padding is None  # otherwise the model is known to ignore padding
+    @property
+    def _pad(self) -> Callable[[Any], Any] | None:  # pyrefly: ignore[bad-override]
+        return None if self.padding is None else self.padding.apply
 
 
 def choose_padding(model: nn.Module, tokenizer: Any, data: Any, columns: Sequence[str], context: int) -> Padding | None:

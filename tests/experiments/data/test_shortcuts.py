@@ -34,7 +34,7 @@ def test_batched_evaluation_matches_evaluating_each_model(blank):
     inputs, targets = torch.randn(50, 4), torch.arange(50) % 3
     tested = targets.masked_fill(blank & (torch.arange(50) == 49), -100)
     task = Supervised(lambda: torch.nn.Linear(4, 3), (inputs, targets), (inputs, tested), iid, n=5, batch=4)
-    task._pairs = 32  # blocks of 8 samples, and 4 rows at a time
+    task.evaluator.pairs = 32  # blocks of 8 samples, and 4 rows at a time
     x = torch.randn(5, 15)
     x[3] = torch.nan
     scores = [functional.linear(inputs, row[:12].view(3, 4), row[12:]) for row in x]

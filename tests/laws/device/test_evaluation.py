@@ -44,10 +44,10 @@ def compare(kind, model, data, options):
     x = on_cpu.initial() + 0.1 * torch.randn(3, on_cpu.layout.d)
     rows = x.to(kind)
     assert_equal(task.evaluate(rows), on_cpu.evaluate(x))
-    task._pairs = 8
-    task._sizing.growth = 2  # 12 blocks
+    task.evaluator.pairs = 8
+    task.evaluator.sizing.growth = 2  # 12 blocks
     task.evaluate(rows[:1])
-    for task._sizing.pairs in (4, 12):  # one model in a pass, or all
+    for task.evaluator.sizing.pairs in (4, 12):  # one model in a pass, or all
         with emulator.counting() as counts:
             found = task.evaluate(rows)
         assert_equal(found, on_cpu.evaluate(x))
@@ -62,7 +62,7 @@ def count_resnet20(kind):
     with emulator.counting() as counts:
         task.evaluate(x[None])
     assert counts["kernels"] < 500, counts  # one pass
-    assert task._pairs // 4 * task._sizing.growth > 2000
+    assert task.evaluator.pairs // 4 * task.evaluator.sizing.growth > 2000
     with emulator.counting() as counts:
         task.estimate_statistics(x, 0, 2, {})
     assert counts["waits"] == 0, counts

@@ -87,9 +87,9 @@ def hooked():
 def make_task(model, test=(X, Y), **options):
     """Return a task with the blocks of a large model, and three workers' models, each with its own buffers."""
     task = Supervised(model, (X, Y), test, iid, n=3, batch=4, dtype="float64", **options)
-    task._pairs = 4 * BASE
-    task._sizing.growth = LARGE // BASE
-    task._sizing.pairs = LARGE
+    task.evaluator.pairs = 4 * BASE
+    task.evaluator.sizing.growth = LARGE // BASE
+    task.evaluator.sizing.pairs = LARGE
     x = task.initial().repeat(3, 1)
     return task, x - 0.5 * task.gradient(x, torch.arange(3), 0)[0]
 
@@ -133,7 +133,7 @@ def test_losses_are_those_of_a_plain_loop_over_base_blocks(name):
     task.test_inputs = X.clone()
     rows = 1 if name == "in place" else 3  # the plain loop spoils the test set
     assert_close(found[:rows], plain_losses(task, x[:rows]))
-    assert task._can_enlarge_blocks == ("batch" not in name)
+    assert task.evaluator.can_enlarge_blocks == ("batch" not in name)
 
 
 def test_contrastive_loss_keeps_its_base_blocks():
@@ -149,7 +149,7 @@ def balanced(scores, y):
 @pytest.mark.parametrize("options", [{"loss": balanced}, {"metrics": {"balanced": (balanced, torch.exp)}}])
 def test_class_weights_of_a_block_are_noticed_in_a_sorted_test_set(options):
     task, _ = make_task(convolving, (X, Y.sort().values), **options)
-    assert not task._can_enlarge_blocks
+    assert not task.evaluator.can_enlarge_blocks
 
 
 class Jittered(torch.utils.data.Dataset):

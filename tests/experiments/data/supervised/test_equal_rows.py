@@ -107,7 +107,7 @@ def test_copies_draw_the_random_numbers_of_separate_evaluations(place, source, m
             task = make_task(Scaled(lambda: draw()))
         else:
             task = make_task(nn.Linear(4, 2), metrics={"drawn": lambda outputs, targets: draw()})
-        task._pairs = 16
+        task.evaluator.pairs = 16
         task.evaluate(task.initial().repeat(20, 1))  # round 0 finds out whether models can share a pass
         return {name: values.tolist() for name, values in task.evaluate(mostly_idle(task)).items()}, draw()
 

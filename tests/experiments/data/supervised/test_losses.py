@@ -35,7 +35,7 @@ def seed():
 
 def measured(model, data, **options):
     task = own.of(model, data, data, 2, **options)
-    task._pairs = 28  # blocks of 7 samples
+    task.evaluator.pairs = 28  # blocks of 7 samples
     return {name: float(value) for name, value in task.evaluate(task.initial()[None]).items()}
 
 

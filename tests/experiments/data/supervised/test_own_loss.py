@@ -37,8 +37,8 @@ def make_task(model, data=DATA, **options):
 
 
 def evaluate(task, block=4):
-    task._pairs = 4 * block
-    task._sizing.growth = 1
+    task.evaluator.pairs = 4 * block
+    task.evaluator.sizing.growth = 1
     return {name: float(value) for name, value in task.evaluate(task.initial()[None]).items()}
 
 

@@ -94,8 +94,8 @@ def make_task(model, data=(X, Y), **options):
 
 def evaluate(task, block=4):
     """Return the results, and the text of all caveats."""
-    task._pairs = 4 * block
-    task._sizing.growth = 1
+    task.evaluator.pairs = 4 * block
+    task.evaluator.sizing.growth = 1
     with warnings.catch_warnings(record=True, action="always") as caught:
         found = {name: float(value) for name, value in task.evaluate(task.initial()[None]).items()}
     return found, "".join(w.message.args[0].caveat for w in caught if isinstance(w.message.args[0], Caveat))
