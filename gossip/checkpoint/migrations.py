@@ -272,6 +272,25 @@ def infer_description(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str
     return {"parameters": parameters, "buffers": {}}
 
 
+def assume_layout(
+    worker: Mapping[str, Any], layout: Mapping[str, Any], positions: Sequence[int], buffers: Sequence[Tensor]
+) -> dict[str, Any]:
+    """Return the layout that a worker lacks before version 3, from the `layout` and `buffers` of the model that loads it.
+
+    Its parameters are taken to have that model's memory format, and its buffers that model's order. `positions` has the index of
+    each parameter of `layout` among the worker's.
+    """
+    ordered = [entry for _, entry in sorted(zip(positions, layout["parameters"]))]
+    parameters = infer_description(worker, ordered[0]["dtype"])["parameters"] or ordered
+    for saved, entry in zip(parameters, ordered):
+        saved["strides"] = entry["strides"]
+    saved_buffers = worker["buffers"] or ()
+    names = layout["buffers"]
+    if [each.shape for each in saved_buffers] != [each.shape for each in buffers]:
+        names = {f"buffer {i}": [f"buffer {i}"] for i in range(len(saved_buffers))}  # they match no name
+    return {"parameters": parameters, "buffers": names}
+
+
 def read_unnamed_models(leaves: Mapping[str, Any], read: Callable[[str], Iterable[Tensor]]) -> Iterable[Tensor]:
     """Return the models of a checkpoint that does not say which leaf holds them. `read` yields the rows of a leaf."""
     if {"w", "z"} <= leaves.keys():  # push-sum

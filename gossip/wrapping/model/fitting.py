@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from gossip.checkpoint.description import strip_wrappers, view_parameters
 from gossip.checkpoint.lazy import map_tensors
-from gossip.checkpoint.migrations import infer_description, lists_frozen, upgrade_leaves
+from gossip.checkpoint.migrations import assume_layout, lists_frozen, upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model.model_row import ModelRow
@@ -75,8 +75,10 @@ def fit_to_row(
             if saved != shape:
                 raise StateMismatch(f"parameter {row.names[i] or i} has shape {saved} as saved and {shape} here")
     inner = _reorder_optimizer(state.inner, row, order)
-    buffers = _match_buffers(state, row, layout["buffers"])
-    state = _reorder_columns(state, row, layout["parameters"], order)
+    positions = [order[i] for i, p in enumerate(row.all_params) if row.holds(p)]
+    saved_layout = state.layout or assume_layout(vars(state), layout, positions, row.buffers)
+    buffers = _match_buffers(state, row, saved_layout, layout["buffers"])
+    state = _reorder_columns(state, row, saved_layout["parameters"], layout["parameters"], positions)
     state = replace(state, changed_parameters=_match_changed(state, row))
     return replace(state, inner=inner, layout=layout | {"buffers": dict.fromkeys(buffers)}, buffers=[*buffers.values()])
 
@@ -159,18 +161,18 @@ def _reorder_optimizer(inner: dict[str, Any], row: ModelRow, order: list[int]) -
     return inner | {"param_groups": result}
 
 
-def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any]], order: list[int]) -> WorkerState:
-    """Return the state with the columns of its rows rearranged to this run's parameter order and memory format."""
-    positions = [order[i] for i, p in enumerate(row.all_params) if row.holds(p)]
+def _reorder_columns(
+    state: WorkerState, row: ModelRow, there: list[dict[str, Any]], here: list[dict[str, Any]], positions: list[int]
+) -> WorkerState:
+    """Return the state with the columns of its rows rearranged to this run's parameter order and memory format.
+
+    `there` and `here` describe the parameters of the saved row and of this one. `positions` has the index of each of the latter
+    among the saved optimizer's parameters.
+    """
     place = {position: k for k, position in enumerate(sorted(positions))}
     sources = [place[position] for position in positions]
-    # Earlier versions saved no layout. Their parameters are assumed to have this run's memory format.
-    there = [entry for _, entry in sorted(zip(sources, here))]
-    described = (state.layout or infer_description(vars(state), row.x.dtype))["parameters"]
-    if described and [entry["name"] for entry in described] != [state.names[i] for i in sorted(positions)]:
+    if state.shapes and [entry["name"] for entry in there] != [state.names[i] for i in sorted(positions)]:
         raise StateMismatch("other parameters were frozen when it was saved")
-    if state.layout:
-        there = described
     if sources == sorted(sources) and all(
         _significant_strides(a) == _significant_strides(b) for a, b in zip(there, here)
     ):
@@ -200,22 +202,24 @@ def _significant_strides(entry: dict[str, Any]) -> list[int]:
     return [stride for size, stride in zip(entry["shape"], entry["strides"]) if size > 1 and math.prod(entry["shape"])]
 
 
-def _match_buffers(state: WorkerState, row: ModelRow, current: dict[str, list[str]]) -> dict[str, Tensor]:
+def _match_buffers(
+    state: WorkerState, row: ModelRow, saved_layout: dict[str, Any], current: dict[str, list[str]]
+) -> dict[str, Tensor]:
     """Return the saved buffers under their names in this model.
 
     A buffer of the model may have another size than the saved one, or be None until the first forward pass.
     """
     if state.buffers is None:
         return {}
-    if current and not state.buffers and not (state.layout or {}).get("keys"):
+    if current and not state.buffers and not saved_layout.get("keys"):
         log.warning(
             "The run was saved without model=, so its buffers are lost, and those of this model keep their values."
         )
         return {}
     reason = "the model has other buffers here, or model=… was given to wrap in one of the two"
-    if state.layout is not None and row.model is not None:
-        saved = dict(zip(state.layout["buffers"], state.buffers, strict=True))
-        named = _match_buffers_by_name(saved, state.layout["buffers"], current, row.model)
+    if row.model is not None:
+        saved = dict(zip(saved_layout["buffers"], state.buffers, strict=True))
+        named = _match_buffers_by_name(saved, saved_layout["buffers"], current, row.model)
         if named is not None:
             return named
         there = _strip_prefixes(list(saved))
@@ -224,7 +228,7 @@ def _match_buffers(state: WorkerState, row: ModelRow, current: dict[str, list[st
             raise StateMismatch(f"{reason} ({', '.join(sorted(set(there) ^ set(here))[:4])})")
     if len(state.buffers) != len(current):
         raise StateMismatch(reason)
-    if state.layout is not None and current:
+    if current:
         log.warning("The buffers have other names than the saved ones, and are matched by position.")
     for name, saved_buffer, buffer in zip(current, state.buffers, row.buffers):
         if saved_buffer.shape != buffer.shape and buffer.numel() > 1:  # a smaller one may not have its size yet

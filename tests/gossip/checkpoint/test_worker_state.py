@@ -68,6 +68,34 @@ def test_mismatched_parameter_names_warn_or_raise_on_load(wrap, caplog):
         wrap(Layers("ba"), algorithm=optimizer.algorithm).load_state_dict(optimizer.state_dict())
 
 
+def test_state_without_a_layout_is_reordered_and_checked(wrap, caplog):
+    def save(model):
+        return wrap(model).state_dict() | {"layout": None, "gossip_version": 2}
+
+    model, other = Layers(), Layers("ba")
+    wrap(other).load_state_dict(save(model))
+    torch.testing.assert_close(dict(other.named_parameters()), dict(model.named_parameters()))
+
+    model.a.requires_grad_(False)
+    other.b.requires_grad_(False)
+    with pytest.raises(gossip.CheckpointError, match="other parameters were frozen"):
+        wrap(other).load_state_dict(save(model))
+
+    def with_buffers(*sizes):
+        model = nn.Linear(2, 2)
+        for i, size in enumerate(sizes):
+            model.register_buffer(f"b{i}", torch.randn(size))
+        return model
+
+    model, other = with_buffers(2, 3), with_buffers(2, 3)
+    wrap(other).load_state_dict(save(model))
+    torch.testing.assert_close(other.state_dict(), model.state_dict())
+    assert not caplog.text
+    for sizes, reason in [((3, 2), r"b0 has shape \(2,\) as saved"), ((2,), "other buffers")]:
+        with pytest.raises(gossip.CheckpointError, match=reason):
+            wrap(with_buffers(*sizes)).load_state_dict(save(model))
+
+
 class MuonWithAdam(torch.optim.Optimizer):
     def __init__(self, model):
         self.parts = {
