@@ -18,11 +18,7 @@ ALLOWED = {
     "simulate": ["exit handler: filelock.*"],
     "wrap": ["exit handler: filelock.*"],
     "wrap with an error": ["replaced: sys.excepthook"],
-    "import experiments.run": [
-        "resolver: gossip.*",
-        "stored config: gossip_schema.yaml",
-        "replaced: omegaconf.base.Container._evaluate_custom_resolver",
-    ],
+    "import experiments.run": ["resolver: gossip.*", "stored config: gossip_schema.yaml"],
     "experiments.run": ["thread: tqdm_monitor", "exit handler: tqdm.*", "exit handler: filelock.*"],
 }
 
