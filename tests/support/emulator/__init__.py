@@ -2,8 +2,9 @@
 
 It computes with the CPU's kernels, refuses tensors of mixed devices as CUDA does, and counts kernels, host waits and copied
 bytes. After a kernel has met an invalid value, such as an index out of range, no other kernel runs.
-It has no timing and no sparse tensors, and a stream is busy only while it waits in a collective. Torch cannot unload a
-device, so `install` belongs in a process of its own.
+A process that was forked after the device's first use cannot use it. A thread must order its stream behind the side stream on
+which another thread has written a tensor. It has no timing and no sparse tensors, and a stream is busy only while it waits in a
+collective. Torch cannot unload a device, so `install` belongs in a process of its own.
 """
 
 import contextlib
@@ -34,7 +35,7 @@ class Counts(ctypes.Structure):
 
 
 class Settings(ctypes.Structure):
-    _fields_ = [(name, ctypes.c_int64) for name in ("devices", "float64", "initialized")]
+    _fields_ = [(name, ctypes.c_int64) for name in ("devices", "float64", "initialized", "forked", "generator")]
 
 
 def build() -> Path:
@@ -55,28 +56,32 @@ def build() -> Path:
     return library
 
 
-def install(devices: int = 4, float64: bool = True) -> None:
-    """Give this process the devices gpu:0, gpu:1, … and a backend with NCCL's rules."""
+def install(devices: int = 4, float64: bool = True, own_generator: bool = False) -> None:
+    """Give this process the devices gpu:0, gpu:1, … and a backend with NCCL's rules.
+
+    Kernels draw from the CPU's generator. With `own_generator`, those that take a generator draw from the device's, as on CUDA.
+    """
     library = ctypes.CDLL(str(build()))
     library.block_stream.argtypes = ctypes.c_int64, ctypes.c_bool
     settings = Settings.in_dll(library, "settings")
     settings.devices = devices
     settings.float64 = float64
+    generator = torch.Generator() if own_generator else torch.default_generator
+    settings.generator = generator._cdata if own_generator else 0
     torch.utils.rename_privateuse1_backend("gpu")
     module = types.ModuleType("gpu")
     vars(module).update(
         is_available=lambda: True,
-        is_initialized=lambda: bool(settings.initialized),
+        is_initialized=lambda: bool(settings.initialized and not settings.forked),
         device_count=lambda: devices,
         current_device=torch.accelerator.current_device_index,
         set_device=torch.accelerator.set_device_index,
         get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
-        _is_in_bad_fork=lambda: False,
-        # Its kernels draw from the CPU's generator.
-        manual_seed=torch.default_generator.manual_seed,
-        manual_seed_all=torch.default_generator.manual_seed,
-        get_rng_state=lambda device=None: torch.get_rng_state(),
-        set_rng_state=lambda state, device=None: torch.set_rng_state(state),
+        _is_in_bad_fork=lambda: bool(settings.forked),
+        manual_seed=generator.manual_seed,
+        manual_seed_all=generator.manual_seed,
+        get_rng_state=lambda device=None: generator.get_state(),
+        set_rng_state=lambda state, device=None: generator.set_state(state),
     )
     torch._register_device_module("gpu", module)
     operations.register()

@@ -8,11 +8,14 @@
 #include <c10/core/impl/alloc_cpu.h>
 #include <torch/library.h>
 
+#include <pthread.h>
+
 #include <atomic>
 #include <condition_variable>
 #include <map>
 #include <mutex>
 #include <set>
+#include <thread>
 
 using at::Tensor;
 using c10::Device;
@@ -26,7 +29,8 @@ struct Counts {
   int64_t kernels, waits, uploaded, downloaded, pageable, memory;
 } counts;
 struct Settings {
-  int64_t devices, float64, initialized;
+  int64_t devices, float64, initialized, forked;
+  c10::GeneratorImpl* generator;  // null if kernels draw from the CPU's
 } settings;
 }
 
@@ -39,6 +43,26 @@ thread_local DeviceIndex current = 0;  // as in CUDA, a new thread starts at dev
 bool on_gpu(const Tensor& t) { return t.defined() && t.device().type() == GPU; }
 
 // -- memory ----------------------------------------------------------------------------------------------------------
+
+// The memory that kernels on side streams have written, until an event is recorded there or the host waits for them.
+struct Unordered {
+  std::mutex mutex;
+  std::map<const void*, std::pair<c10::StreamId, std::thread::id>> writers;
+
+  void use(const void* data, c10::StreamId stream, bool writes) {
+    std::lock_guard lock(mutex);
+    auto thread = std::this_thread::get_id();
+    if (auto found = writers.find(data); found != writers.end())
+      TORCH_CHECK(found->second.first == stream || found->second.second == thread, "a race with another thread's stream");
+    if (writes && stream && data) writers[data] = {stream, thread};
+  }
+  template <class Predicate>
+  void forget(Predicate predicate) {
+    std::lock_guard lock(mutex);
+    std::erase_if(writers, [&](auto& entry) { return predicate(entry.first, entry.second.first); });
+  }
+};
+auto& unordered = *new Unordered;
 
 // The bytes of the devices' tensors. Several storages can be aliases of one block, which counts once.
 struct Usage {
@@ -57,6 +81,7 @@ struct Usage {
     if (--storages) return;
     total -= bytes;
     blocks.erase(data);
+    unordered.forget([&](auto written, auto) { return written == data; });
   }
 };
 auto& usage = *new Usage;  // never destroyed, as tensors may outlive this library
@@ -150,6 +175,7 @@ void finish_downloads() {
 
 void host_waits(c10::StreamId stream = current_stream) {
   counts.waits++;
+  unordered.forget([&](auto, auto writer) { return stream < 0 || writer == stream; });
   {
     std::unique_lock lock(blocked_mutex);
     unblocked.wait(lock, [&] { return !is_blocked(stream); });
@@ -214,6 +240,7 @@ struct Guard : c10::impl::NoOpDeviceGuardImpl<GPU> {
   }
   // An event holds the stream behind whose collective it was recorded, with an offset because null means no event.
   void record(void** event, const Stream& stream, const DeviceIndex, const c10::EventFlag) const override {
+    unordered.forget([&](auto, auto writer) { return writer == stream.id(); });
     std::lock_guard lock(blocked_mutex);
     *event = reinterpret_cast<void*>(2 + (is_blocked(stream.id()) ? stream.id() : NO_STREAM));
   }
@@ -242,6 +269,7 @@ struct Hooks : at::PrivateUse1HooksInterface {
 const bool registered = [] {
   c10::SetAllocator(GPU, &device_memory);
   at::RegisterPrivateUse1HooksInterface(new Hooks);
+  pthread_atfork(nullptr, nullptr, [] { settings.forked = settings.initialized; });
   return true;
 }();
 
@@ -275,6 +303,7 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& arguments = op.schema().arguments();
   std::string name = op.schema().name().substr(op.schema().name().find("::") + 2);
   if (VIEWS.count(name)) return op.redispatchBoxed(CPU_KERNEL, stack);
+  TORCH_CHECK(!settings.forked, "Cannot re-initialize the device in a forked subprocess");
   settings.initialized = true;
   counts.kernels += !WITHOUT_KERNEL.count(name);
   if (READS.count(name)) host_waits();
@@ -289,6 +318,8 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
       value = Device(at::kCPU);
     }
     TORCH_CHECK(!value.isGenerator(), "mixed devices: the generator of ", name, " is on the cpu");
+    if (settings.generator && arguments[i].name() == "generator")
+      value = at::Generator(c10::intrusive_ptr<c10::GeneratorImpl>::reclaim_copy(settings.generator));
     bool subscript = arguments[i].name() == "indices" && name.find("index") != name.npos && !inputs.empty();
     value = map_tensors(value, [&](const Tensor& t) {
       if (subscript && (!on_gpu(t) || t.scalar_type() == at::kBool)) host_waits();  // x[i] uploads i, or counts a mask
@@ -299,6 +330,7 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
       }
       TORCH_CHECK(inputs.empty() || t.device() == device, "mixed devices: ", name, " got ", device, " and ", t.device());
       device = t.device();
+      unordered.use(t.storage().data(), current_stream, arguments[i].alias_info());
       for (auto& [own, host] : inputs)
         if (own.is_same(t)) return host;
       return inputs.emplace_back(t, alias(t, at::kCPU)).second;
