@@ -21,7 +21,7 @@ from experiments.runners.processes.outcome import under_torchrun
 from gossip import devices, rng
 from gossip.network.transports.addresses import address_of_host_name, addresses, host_identity, is_loopback
 from gossip.network.transports.launchers import launcher_variables
-from gossip.network.transports.nccl import backend_of
+from gossip.network.transports.nccl import backend_of, require_own_gpus
 
 USAGE = """gossip-sgd doctor [device=auto] [backend=auto] [processes=N] [timeout=30]
 torchrun --nproc-per-node 8 --no-python gossip-sgd doctor
@@ -172,6 +172,8 @@ def run(options: dict[str, str]) -> bool:
     else:
         count = max(2, torch.accelerator.device_count())
     rank_devices = devices_of(device, count)
+    if backend == "nccl":  # each process would report the refusal with a traceback
+        require_own_gpus([str(each) if backend_of(each) else "" for each in rank_devices])
     results = launch.run_processes(
         examine, (device,), count, say, timeout=timeout, devices=rank_devices, backend=backend
     )

@@ -36,3 +36,9 @@ def test_doctor_fails_at_every_rank_if_one_deviates_from_the_simulation(tmp_path
 def test_doctor_error_names_the_invalid_value(word, capsys):
     assert doctor.main([word]) == 1
     assert word.partition("=")[2] in capsys.readouterr().err
+
+
+def test_doctor_refuses_nccl_in_one_line(capfd):
+    assert doctor.main(["device=cpu", "backend=nccl"]) == 1
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "backend=nccl, but rank 0 has no GPU" in line
