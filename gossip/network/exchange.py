@@ -51,6 +51,7 @@ class Exchange:
         # Whether the background thread sends and receives all messages, so that waiting for them does not block the caller.
         self.relays = False
         self._background: Future | None = None
+        self._stream: torch.Stream | None = None  # on which the background thread launches its kernels
         self.deferred_checks = DeferredFiniteCheck()
 
     def begin_round(self, round: int, sequence: int) -> None:
@@ -113,6 +114,7 @@ class Exchange:
     def submit(self, work: Callable[[], T], device: torch.device) -> Future[T]:
         """Run `work` in the background thread, with the caller's inference mode and stream on `device`. Return its future."""
         stream = None if device.type == "cpu" else torch.accelerator.current_stream(device)
+        self._stream = stream
         inference = torch.is_inference_mode_enabled()
 
         def call() -> T:
@@ -132,7 +134,14 @@ class Exchange:
         """Wait until the background thread has finished the exchange."""
         future = cast("Future", self._background)
         self._background = None
+        self.result(future)
+
+    def result(self, future: Future[T]) -> T:
+        """Wait for the work of the last `submit`, and return its result. The caller may have changed its stream since then."""
         cast("Transport", self.transport).wait(future, self.round)
+        if self._stream is not None:
+            torch.accelerator.current_stream(self._stream.device).wait_stream(self._stream)
+        return future.result()
 
     def check_finite(self, rows: Tensor) -> None:
         """Raise `NotFinite` if a row contains NaN or an infinity.
@@ -220,7 +229,7 @@ class DeferredFiniteCheck:
         while self._results and self._results[0][1].query():
             self._read_oldest()
         if pins(rows.device) and rows.is_floating_point():  # not on the meta device, which has no values
-            finite = torch.empty(len(rows), dtype=torch.bool, pin_memory=True)
+            finite = torch.empty(len(rows), dtype=torch.bool, device=CPU, pin_memory=True)
             finite.copy_(rows_finite(rows), non_blocking=True)
             event = torch.accelerator.current_stream(rows.device).record_event()
             self._results.append((finite, event))

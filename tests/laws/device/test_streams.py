@@ -1,4 +1,4 @@
-"""The threads of the live clock launch their kernels on the stream of the training loop, and its heartbeats need none."""
+"""Background threads order their kernels with those of the training loop, and the live clock's heartbeats need no stream."""
 
 import threading
 
@@ -49,6 +49,35 @@ def test_live_exchanges_use_current_stream_of_training_loop(tmp_path):
     for found in values(launch_on_accelerator(train_on_side_streams, 2, tmp_path)):
         assert len({stream for stream, _ in found}) == 3
         assert [seen for _, seen in found] == [{stream} for stream, _ in found]
+
+
+def change_streams_during_exchange(rank, size, store, kind):
+    """Rank 1 sends only after rank 0 has changed its stream, so that the sums of rank 0 are launched after that change."""
+    transport = gossip.connect(rank, size, store, "gloo")
+    signal = transport.store("test")
+    schedule = graphs.as_schedule(graphs.complete(2))
+    net = gossip.Network(schedule, gossip.Placement.even(2, 2, rank), transport)
+    net.background = True
+    first, second = torch.Stream(kind), torch.Stream(kind)
+    torch.accelerator.set_stream(first)
+    x = torch.full((1, 2**24), 2.0 * rank, device=kind)
+    if rank == 1:
+        signal.wait(["changed"])
+    net.send(x)
+    assert net._exchange.in_background
+    second.wait_stream(first)
+    torch.accelerator.set_stream(second)
+    if rank == 0:
+        signal.set("changed", "now")
+    net.receive(x)
+    found = x.min().item(), x.max().item()
+    gossip.disconnect()
+    return found
+
+
+@pytest.mark.integration
+def test_overlapped_sums_are_awaited_on_another_stream(tmp_path):
+    assert values(launch_on_accelerator(change_streams_during_exchange, 2, tmp_path)) == [(1.0, 1.0)] * 2
 
 
 def wait_in_barrier(rank, size, store, kind):
