@@ -16,6 +16,7 @@ from gossip.clocks.asynchronous.subset_state import gather_state, view_first_row
 from gossip.clocks.live.pair import find_in_flight_leaves
 from gossip.clocks.simulated_live.events import LiveQueue
 from gossip.clocks.simulated_live.network import EndsNetwork, Message
+from gossip.network.block import full_precision
 from gossip.network.codec import MessageCodec
 from gossip.network.pair_weight import PAIR_WEIGHT
 from gossip.network.payload import naming
@@ -110,7 +111,7 @@ class LiveRun(AsynchronousRun):
         part = gather_state(self.progress.state, rows, self._buffers, self._memory, slots)
         if senders := len(actions) - kinds.count("receive"):
             net.enter_ends(ends[:senders], numbers[:senders], self.queue.restarts)
-            with naming(net.workers):
+            with naming(net.workers), full_precision():
                 self.algorithm.send(view_first_rows(part, senders), net)
             self._messages.update(zip(zip(indices, numbers), net.take_sent()))
             self._sizes.update(zip(indices, net.sizes))
@@ -118,7 +119,7 @@ class LiveRun(AsynchronousRun):
             net.enter_ends(ends, numbers, self.queue.restarts)
             own = [self._read(index, number) for index, number in zip(indices, numbers)]
             net.deliver(own, [self._read(end.opposite, number) for end, number in zip(ends, numbers)])
-            with naming(net.workers):
+            with naming(net.workers), full_precision():
                 write_back(part, self.algorithm.receive(part, net))
         self._scatter(rows, part, slots)
 

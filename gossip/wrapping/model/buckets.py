@@ -12,6 +12,7 @@ from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks.idle import refuse_idle_workers
 from gossip.clocks.kept_gradient import protect_gradient
 from gossip.devices import host_as_default
+from gossip.network.block import full_precision
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
@@ -157,6 +158,7 @@ class Buckets:
             for leaf, bucket_copy in self._copies:
                 bucket_copy.copy_(leaf)
 
+    @full_precision()
     def _send_next(self) -> None:
         net = self.nets[self._sent]
         with naming(net.workers, lambda: f" at local step {self.next_step}{self.row.describe_nonfinite(self.row.x)}"):
@@ -199,7 +201,8 @@ class Buckets:
         self._update_copies()
         while self._sent < len(self.parts):
             self._send_next()
-        self.states = [self.algorithm.receive(state, net) for state, net in zip(self.states, self.nets)]
+        with full_precision():
+            self.states = [self.algorithm.receive(state, net) for state, net in zip(self.states, self.nets)]
         for leaf, bucket_copy in self._copies:
             leaf.copy_(bucket_copy)
         # `Rounds` reads these flags from the network of the whole row, which carries none of the buckets' messages.
