@@ -1,7 +1,6 @@
 """Checks, at `wrap` and in the training loop, for mistakes that would silently keep a model from training or gossiping."""
 
 import contextlib
-import gc
 import itertools
 import logging
 import weakref
@@ -18,6 +17,7 @@ from gossip.checkpoint.schema import DIGESTED, compute_seal
 from gossip.network.transports.transport import Transport, is_same_in
 from gossip.state.optimizer import refuse_unless_row_wise
 from gossip.wrapping.model.parameters import (
+    find_instances,
     is_sharded,
     is_torch_optimizer,
     list_addresses,
@@ -102,10 +102,7 @@ def find_ddp_modules(params: list[Tensor]) -> list[DistributedDataParallel]:
     Frameworks hide the DDP module from the user, and it leaves no mark on the parameters, so all objects are searched.
     """
     wanted = set(params)
-    classes: list[type] = [DistributedDataParallel]
-    for parent in classes:  # the list grows by the subclasses
-        classes += parent.__subclasses__()
-    found = [thing for thing in gc.get_referrers(*classes) if type(thing) in classes]  # an instance refers to its class
+    found = find_instances(DistributedDataParallel)
     return [module for module in found if hasattr(module, "reducer") and not wanted.isdisjoint(module.parameters())]
 
 

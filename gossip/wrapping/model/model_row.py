@@ -34,7 +34,14 @@ from gossip.wrapping.model.guards import (
     refuse_unless_element_wise,
     refuse_unsupported_parameters,
 )
-from gossip.wrapping.model.parameters import is_sharded, list_addresses, list_parameters, local_shard, parameter_names
+from gossip.wrapping.model.parameters import (
+    find_immovable,
+    is_sharded,
+    list_addresses,
+    list_parameters,
+    local_shard,
+    parameter_names,
+)
 from gossip.wrapping.model.weights import ModelWeights
 
 log = logging.getLogger("gossip")
@@ -131,7 +138,8 @@ class ModelRow(RowOptimizer):
     @torch.no_grad()
     def rebuild(self, params: list[Tensor]) -> None:
         """Build a new row x from the current weights of `params`. Call `init_state` and `bind` afterwards."""
-        for p in set(self.params) - set(params):
+        dropped = set(self.params) - set(params)
+        for p in dropped - find_immovable(dropped):
             if not is_sharded(p):
                 p.data = p.data.clone()  # A view would keep the whole previous row alive.
         self._build_row(params, dict(zip(self.params, self.layout.pieces(self.weights.shown[0]))))

@@ -1,5 +1,6 @@
 """Helpers that inspect parameters, including sharded ones, and the optimizer that holds them."""
 
+import gc
 from collections.abc import Iterable
 from numbers import Real
 from operator import methodcaller
@@ -24,6 +25,26 @@ def local_shard(p: Any) -> Tensor:
 def list_addresses(tensors: Iterable[Tensor]) -> list[int]:
     """Return the address of each tensor. Comparing two such lists takes less time than a loop over the tensors."""
     return list(map(methodcaller("data_ptr"), tensors))
+
+
+def find_instances[T](*bases: type[T]) -> list[T]:
+    """Return all objects of the process that are instances of these classes, which must be written in Python."""
+    classes = list(bases)
+    for parent in classes:  # the list grows by the subclasses
+        classes += parent.__subclasses__()
+    return [thing for thing in gc.get_referrers(*classes) if type(thing) in classes]  # an instance refers to its class
+
+
+def find_immovable(params: Iterable[Tensor]) -> set[Tensor]:
+    """Return the parameters on an accelerator that must keep their memory.
+
+    A captured graph reads fixed addresses, and does not tell which. So no parameter moves while the process has a graph.
+    Neither does one that is part of a larger buffer, as cuDNN needs all weights of an RNN in one.
+    """
+    on_device = [p for p in params if not p.is_cpu and not is_sharded(p)]
+    if on_device and find_instances(torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", torch.cuda.CUDAGraph)):
+        return set(on_device)
+    return {p for p in on_device if p.untyped_storage().nbytes() > p.nbytes}
 
 
 def mesh_coordinates(params: list[Any]) -> list[int] | None:

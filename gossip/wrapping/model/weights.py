@@ -9,7 +9,7 @@ from torch import Tensor
 from gossip.devices import copy_all
 from gossip.state.layout import Layout
 from gossip.wrapping.model.guards import ParameterGuard
-from gossip.wrapping.model.parameters import is_sharded, local_shard, with_own_storage
+from gossip.wrapping.model.parameters import find_immovable, is_sharded, local_shard, with_own_storage
 from gossip.wrapping.model.writes import Write, WriteWatcher
 
 ALIGNMENT = 16  # in bytes. On a GPU, torch.compile assumes it for a parameter at the start of its storage.
@@ -20,7 +20,7 @@ class ModelWeights:
 
     float32 and float64 parameters become views of the row, so mixing needs no copies. Parameters of lower precision and
     sharded ones (DTensor) are copies: the row is the float32 master, from which they are refreshed. On an accelerator, so
-    are parameters whose place in the row is not aligned.
+    are parameters whose place in the row is not aligned, and those that must keep their memory (see `find_immovable`).
 
     Args:
         params: the parameters of the row.
@@ -41,7 +41,7 @@ class ModelWeights:
         self._layout = layout
         self._x = x
         self._copies: list[tuple[Tensor, Tensor]] = []  # (parameter's storage, its view of the row)
-        self._aligned: dict[Tensor, Tensor] = {}  # the same for exact copies, which are copied in one kernel
+        self._exact_copies: dict[Tensor, Tensor] = {}  # the same for equal dtypes, which are copied in one kernel
         self._borrowed: set[int] = set()  # addresses of parameters that stay in other memory, see `borrow_row`
         self._versions: list[int] = []  # of the parameters, at the last `refresh`
         self._in_step = False
@@ -54,15 +54,18 @@ class ModelWeights:
     def bind(self, z: Tensor, remembers_model: bool) -> None:
         """Tie the parameters to the row z (1, d). `remembers_model` says whether the algorithm's state holds earlier weights."""
         self._copies = []
-        self._aligned = {}
+        self._exact_copies = {}
+        immovable = find_immovable(self._params)
         for p, view in zip(self._params, self._layout.views(z[0]).values()):
             if p.dtype != view.dtype or is_sharded(p):
                 self._copies.append((local_shard(p).detach(), view))
+            elif p in immovable:
+                self._exact_copies[p.data.copy_(view)] = view
             elif view.is_cpu or view.data_ptr() % ALIGNMENT == 0:
                 p.data = with_own_storage(view)
             else:  # a storage that begins before the parameter would do for the compiler, but safetensors refuses it
                 p.data = view.clone()
-                self._aligned[p.data] = view
+                self._exact_copies[p.data] = view
         self.shown = z
         self.guard.record_memory()
         self.watcher = None
@@ -100,8 +103,8 @@ class ModelWeights:
                     p.data = previous
         for p, view in self._copies:
             p.copy_(view)
-        if self._aligned:
-            copy_all(list(self._aligned), list(self._aligned.values()))
+        if self._exact_copies:
+            copy_all(list(self._exact_copies), list(self._exact_copies.values()))
 
     @contextlib.contextmanager
     def borrow_row(self) -> Iterator[Tensor]:
@@ -139,8 +142,8 @@ class ModelWeights:
         if return_moved:
             for p, previous in self.guard.find_moved():
                 p.data = previous.copy_(p)
-        if self._aligned:
-            copy_all(list(self._aligned.values()), list(self._aligned))
+        if self._exact_copies:
+            copy_all(list(self._exact_copies.values()), list(self._exact_copies))
         for p, view in self._copies:
             rounded = view.to(p.dtype)
             if not (p.is_cpu and torch.equal(p, rounded)):  # on a device, the comparison would make the host wait
