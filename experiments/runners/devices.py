@@ -36,6 +36,7 @@ class Backend(NamedTuple):
 def select_device(config: RunConfig) -> None:
     """Set the current device of this process. Raise ValueError if it does not support the config's dtype."""
     device = local_device(config["device"])
+    torch.empty(0, device=device)  # initialises a GPU, so that `seeded` includes its generator
     if config["dtype"] == "float64" and widest(device) != torch.float64:
         raise ValueError(
             f"dtype=float64, but device={config['device']} has no float64. Use dtype=float32, or device=cpu."

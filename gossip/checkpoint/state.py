@@ -210,16 +210,18 @@ def extract_worker(table: Mapping[str, Any], i: int) -> dict[str, Any]:
 def random_state() -> dict[str, Any]:
     """Return the state of the global generators of Python, NumPy, torch and the accelerator, as tensors and plain types."""
     name, keys, *rest = cast(tuple, numpy.random.get_state())  # noqa: NPY002  image transforms use the global generator
-    device = devices.accelerator()
-    module = torch.get_device_module(device or "cpu")
-    in_use = getattr(module, "is_initialized", lambda: True)() and hasattr(module, "get_rng_state")
+    device = devices.device_in_use()
+    module = torch.get_device_module(device)
     state: dict[str, Any] = {
         "python": random.getstate(),
         "numpy": (name, keys.tolist(), *rest),
         "torch": torch.get_rng_state(),
     }
-    if device is not None and in_use:
+    if device.type != "cpu" and hasattr(module, "get_rng_state"):
         state[device.type] = module.get_rng_state()
+        # The dropout of cuDNN's RNNs has a hidden state, which torch draws anew whenever the generator's state is set. A resumed
+        # run does that here, so this run must too.
+        module.set_rng_state(state[device.type])
     return state
 
 

@@ -11,24 +11,28 @@ from torch import nn
 
 from experiments.data.models.evonorm import EvoNorm
 from experiments.data.start_method import forking_by_default
+from gossip.devices import device_in_use, fork_rng
+from gossip.rng import seed_torch
 from graphs.pyg import explain_failed_import
 
 
 def seeded[Made](seed: int, make: Callable[..., Made], *args, **kwargs) -> Made:
     """Call `make(*args, **kwargs)` with the generators of torch, NumPy and Python seeded, and then restore their states.
 
-    The default dtype is float32 during the call, because another dtype would draw different random numbers.
+    These include the generator of the current GPU, if the process uses one. The default dtype is float32 during the call,
+    because another dtype would draw different random numbers.
 
     >>> a, b = seeded(3, mlp, 64, 10), seeded(3, mlp, 64, 10)
     >>> all(torch.equal(p, q) for p, q in zip(a.parameters(), b.parameters()))
     True
     """
-    with _LOCK, torch.random.fork_rng(devices=[]), forking_by_default():
+    device = device_in_use()
+    with _LOCK, fork_rng(device), forking_by_default():
         numpy_state = np.random.get_state()  # noqa: NPY002
         python_state = random.getstate()
         dtype = torch.get_default_dtype()
         torch.set_default_dtype(torch.float32)
-        torch.default_generator.manual_seed(seed)
+        seed_torch(seed, device)
         np.random.seed(seed % 2**32)  # noqa: NPY002
         random.seed(seed)
         try:
