@@ -30,7 +30,8 @@ from experiments.runners.trainer import MODEL_WORKERS
 from gossip import Layout, devices
 from gossip.oracle.audit.isolation import list_reachable, restoring_globals
 from gossip.oracle.average_model import average_buffers
-from gossip.oracle.buffers import buffers_of
+from gossip.oracle.buffers import WorkerBuffers, buffers_of, portable
+from gossip.oracle.calls import mapped
 from gossip.oracle.replica import Buffers, assign, copied
 from gossip.state.contributors import Contributors
 from graphs.hints import AttributeHints
@@ -76,13 +77,16 @@ def _accept_y_first[**P](plot: Callable[P, "Figure"]) -> Callable[P, "Figure"]:
 class _Template(NamedTuple):
     """The parts of a task that turn a row of parameters into a module. Results are pickled with it, by name."""
 
-    module: nn.Module
+    module: nn.Module  # on the CPU in the results of a sweep
     layout: Layout
     like: Tensor  # empty, with the parameters' dtype and device
     input_hooks: list[Callable[..., Any]]
 
     def build(self, parameters: Tensor, buffers: Buffers) -> nn.Module:
         module = copied(self.module, shared=())
+        if not self.like.is_cpu:
+            module.to(self.like.device)
+            buffers = mapped(lambda b: b.to(self.like.device), buffers)
         assign(module, buffers)
         with torch.no_grad():
             for name, values in self.layout.views(parameters.to(self.like)).items():  # without frozen parameters
@@ -99,6 +103,7 @@ class Result(AttributeHints, os.PathLike):
     Attributes:
         folder: the folder of the run's record. See `experiments.record.records`.
         models: the workers' final parameters, shape (n, d), with NaN for a failed worker. None if the run has diverged.
+            A sweep keeps them on the CPU.
         report: the task's description of which worker holds which samples.
     """
 
@@ -272,6 +277,8 @@ class Result(AttributeHints, os.PathLike):
 
     def _drop_task(self, may_draw_batches: bool) -> None:
         """Free the samples, after taking from the task what the models need, such as BatchNorm's statistics."""
+        if self.models is not None:
+            self.models = self.models.cpu()
         has_dataset = isinstance(getattr(self._task, "train", None), Loaded | Stream)
         augment = getattr(self._task, "_augment", None)
         module = getattr(getattr(augment, "func", augment), "__module__", None)
@@ -283,7 +290,18 @@ class Result(AttributeHints, os.PathLike):
             if self._template is not None and self.models is not None and "nonfinite/workers" not in self:
                 with restoring_globals(list_reachable(self._template.module)):  # a layer may have its own generator
                     _ = self._average
+            self._leave_gpu()
             self._task = None
+
+    def _leave_gpu(self) -> None:
+        """Move what the models need to main memory, so that the results of a sweep do not fill the GPU."""
+        if self._template is None or self._template.like.is_cpu:
+            return
+        self._template = self._template._replace(module=copied(self._template.module).cpu())
+        self._buffers = portable(self._buffers)
+        if "_average" in vars(self):
+            self._average = self._average[0], portable(self._average[1])
+        self._sources = WorkerBuffers(nn.Module())  # only `_average` reads it
 
     @_accept_y_first
     def plot(
