@@ -1,12 +1,16 @@
-"""Notices a loss or metric that broadcasts outputs (b,) against targets (b, 1).
+"""Notices a loss or metric that broadcasts outputs against targets. One of torch's is refused, and a user's gets a warning.
 
-It watches a call that is made anyway, because a further call would advance the function's own state or generator.
+The warning watches a call that is made anyway, because a further call would advance the function's own state or generator.
 """
 
 import logging
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from itertools import zip_longest
 from typing import Any
 
+from torch import Tensor, nn
+from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from gossip.oracle.calls import tensors
@@ -15,6 +19,32 @@ from gossip.utils.caveat import Caveat
 from gossip.utils.once import warn_once
 
 log = logging.getLogger(__name__)
+# These losses of torch compare element by element. The others check their shapes, or take classes.
+_ELEMENTWISE = (
+    *(nn.MSELoss, nn.L1Loss, nn.SmoothL1Loss, nn.HuberLoss, *DISTANCES),
+    *(nn.PoissonNLLLoss, functional.poisson_nll_loss, nn.KLDivLoss, functional.kl_div),
+    *(nn.SoftMarginLoss, functional.soft_margin_loss, nn.HingeEmbeddingLoss, functional.hinge_embedding_loss),
+    *(nn.MultiLabelSoftMarginLoss, functional.multilabel_soft_margin_loss),
+)
+
+
+def find_definition(loss: Any) -> Any:
+    """Return the class of a module, or else the function, without the options that `partial` binds."""
+    loss = loss.func if type(loss) is partial else loss
+    return type(loss) if isinstance(loss, nn.Module) else loss
+
+
+def refuse_broadcasting(name: str, function: Any, outputs: Any, targets: Any) -> None:
+    """Raise ValueError if `function` is one of torch's losses, and would repeat outputs or targets to match their shapes."""
+    if not (find_definition(function) in _ELEMENTWISE and isinstance(outputs, Tensor) and isinstance(targets, Tensor)):
+        return
+    pairs = list(zip_longest(reversed(outputs.shape), reversed(targets.shape), fillvalue=1))
+    if all(a == b or 1 in (a, b) for a, b in pairs) and any(a != b for a, b in pairs):
+        shapes = [str(("b", *t.shape[1:])).replace("'", "") for t in (outputs, targets)]
+        raise ValueError(
+            f"{name} would compare outputs with targets that are not theirs, because outputs of shape {shapes[0]} broadcast "
+            f"against targets of shape {shapes[1]}. Give both the same shape. If that is meant, pass a function of your own."
+        )
 
 
 def warn_of_broadcasting(name: str, outputs: Any, targets: Any) -> AbstractContextManager[Any]:

@@ -315,6 +315,41 @@ def test_broadcasting_gets_a_warning_and_a_ranking_loss_none(function, broadcast
     assert [f"{name} compares each output" in caplog.text for name in ("loss", "metric error")] == [broadcasts] * 2
 
 
+@pytest.mark.parametrize("loss", [nn.MSELoss(), F.l1_loss, partial(F.huber_loss, delta=2.0), nn.PoissonNLLLoss()])
+def test_loss_of_torch_that_broadcasts_is_refused(loss, caplog):
+    for model, targets in ((Net(1, torch.flatten), X[:, :1]), (nn.Linear(5, 3), X[:, :1]), (nn.Linear(5, 1), X[:, 0])):
+        with pytest.raises(ValueError, match="loss would .* broadcast"):
+            make_task(model, targets, loss)
+    with pytest.raises(ValueError, match="error would .* broadcast"):
+        make_task(Net(1, torch.flatten), X[:, :1], None, metrics={"error": loss})
+    make_task(Net(1, torch.flatten), X[:, 0], loss)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("last", "targets", "loss"),
+    [
+        (nn.Softmax(1), Y, nn.CrossEntropyLoss()),
+        (nn.Softmax(1), Y, partial(F.cross_entropy, label_smoothing=0.1)),
+        (nn.Sigmoid(), (X[:, :1] > X.repeat(1, 2)).float(), nn.BCEWithLogitsLoss()),
+        (nn.Sigmoid(), (X[:, :1] > X.repeat(1, 2)).float(), nn.MultiLabelSoftMarginLoss()),
+    ],
+)
+def test_second_softmax_or_sigmoid_is_refused_only_in_a_loss_of_torch(last, targets, loss, caplog):
+    class OnlyInTests(nn.Module):
+        def forward(self, x):
+            return x if self.training else last(x)
+
+    def make(layer, loss):
+        return make_task(nn.Sequential(nn.Linear(5, 10), layer), targets, loss)
+
+    with pytest.raises(ValueError, match=f"applies a {type(last).__name__.lower()} again"):
+        make(last, loss)
+    make(nn.LogSoftmax(1), loss)
+    assert not caplog.text
+    assert make(last, lambda outputs, targets: loss(outputs, targets)).n == make(OnlyInTests(), loss).n == 4
+
+
 def test_cross_entropy_over_one_output_is_not_refused_beside_other_terms(caplog):
     make_task(nn.Linear(5, 1), X[:, :1], lambda o, t: F.cross_entropy(o, t) + (o - t).square().mean())
     assert "always 0" in caplog.text
