@@ -42,7 +42,9 @@ def choose_encoding(start: bytes | bytearray, encoding: str | None = None) -> st
 def undecodable(path: Path | str, reason: object, prefix: str = "") -> ValueError:
     """Return the error for a file whose bytes are not text in its encoding."""
     return ValueError(
-        f"{path} cannot be decoded ({reason}). Save it as UTF-8, or name its encoding, as in {prefix}encoding=cp1252."
+        f"{path} cannot be decoded ({reason}). If it is text in another encoding, such as UTF-16 without a byte-order mark or "
+        f"a Windows code page, save it as UTF-8, or name the encoding in the option {prefix}encoding. If it is compressed, "
+        f"unpack it, as only files that end in {', '.join(OPENERS)} are read that way."
     )
 
 

@@ -91,6 +91,12 @@ def read(
         _fill_sheet(sheet, rows, is_header, header, table, remarks, _is_numbered_by_r(lines), is_grid)
     except csv.Error as error:
         raise ValueError(f'{path}, {error}. Close it, and write "" for a quote inside quoted text.') from None
+    # Rows that were appended in bytes have neither line breaks nor separators in UTF-16, and would pass for a footnote.
+    if encoding.startswith("UTF-16") and sheet.width > 1 and min(raw[-1], default="") > "\xff":
+        raise ValueError(
+            f"{path} is in UTF-16, but line {len(raw)} has no separator or line break, as if rows were appended in another "
+            "encoding. Write all rows in one encoding. If that line is a footnote, end it with a line break."
+        )
     sheet.stray_quotes = tuple(remarks.get(QUOTE_AS_TEXT, ()))
     _report_remarks(sheet, remarks)
     if not table:

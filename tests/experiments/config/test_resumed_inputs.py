@@ -38,7 +38,7 @@ def test_run_that_guessed_its_encoding_resumes(tmp_path, monkeypatch, encoding, 
     (tmp_path / "a.csv").write_text(f"x,y\n{rows}", encoding)
     options = {"task": "csv", "task.path": str(tmp_path / "a.csv"), "task.target": "y", "checkpoint_every": 2}
     run = partial(experiments.run, n=2, folder=tmp_path / "runs", progress=False, **options)
-    with pytest.raises(ValueError, match="task.encoding="):
+    with pytest.raises(ValueError, match="option .?task.encoding"):
         run(rounds=2)
     with monkeypatch.context() as former:
         former.setattr("graphs.delimited.decoding.choose_encoding", lambda *_: encoding)

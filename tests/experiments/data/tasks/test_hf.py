@@ -180,7 +180,7 @@ def test_a_pattern_of_files_holds_out_the_test_file(datasets, tmp_path, encoding
     tokens = [set(y.unique().tolist()) for y in (task.targets, task.test_targets)]
     assert (len(tokens[0] - tokens[1]), len(tokens[1] - tokens[0])) == (1, 2)  # the bytes of each letter
     if stated:
-        with pytest.raises(ValueError, match="task.encoding="):
+        with pytest.raises(ValueError, match="option .?task.encoding"):
             load()
     with pytest.raises(ValueError, match="trian2.txt, which matches no"):
         load(data_files=[f"{tmp_path}/{name}.txt" for name in ("train", "trian2", "test")], encoding=stated)
