@@ -19,6 +19,8 @@ from tqdm import tqdm
 
 from experiments.data.files.text_files import (
     FORMATS,
+    choose_held_out,
+    describe_matches,
     find_format,
     hold_out_matches,
     list_names,
@@ -70,12 +72,8 @@ def read_text(path: str, encoding: str | None = None) -> Documents:
         )
     if tables:
         warnings.warn(f"These tables are tokenised as text, with their syntax: {list_names(tables)}.", stacklevel=2)
-    root = Path(path).expanduser()
-    splits = sort_into_splits(files, root) if root.is_dir() else {"train": files, "val": [], "test": []}
-    held_out = splits["val"] or splits["test"]
-    note = f"held out: {list_names(held_out)}" if held_out else ""
-    if splits["val"] and splits["test"]:
-        note += f"; not used: {list_names(splits['test'])}"
+    splits = sort_into_splits(files, Path(path).expanduser())
+    held_out, note = choose_held_out(splits)
     train = (piece for file in splits["train"] for piece in _read_document(file, encoding))
     val = (piece for file in held_out for piece in _read_document(file, encoding))
     return Documents(train, val if held_out else None, note)
@@ -102,7 +100,8 @@ def read_dataset(
             raise ValueError(f"dataset={path} has no known format. Its name must end in one of {', '.join(FORMATS)}.")
         path = kind
         data_files = str(file)
-    files = (data_files and path in FORMATS.values() and hold_out_matches(data_files)) or data_files
+    by_split = hold_out_matches(data_files) if data_files and path in FORMATS.values() else None
+    files = by_split or data_files
     options = choose_codec(find_files(path, name, files), encoding)
     if path == "csv" and data_files and Path(data_files).is_file():
         options |= _csv_options(Path(data_files), column, encoding)
@@ -114,7 +113,7 @@ def read_dataset(
     held_out = next((split for split in ("validation", "valid", "val", "test") if split in splits), None)
     train = _read_column(splits["train"], column)
     val = _read_column(splits[held_out], column) if held_out else None
-    return Documents(train, val)
+    return Documents(train, val, describe_matches(by_split) if by_split else "")
 
 
 def _csv_options(file: Path, column: str, encoding: str | None) -> dict[str, Any]:

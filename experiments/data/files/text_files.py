@@ -5,13 +5,11 @@ import json
 import lzma
 import os
 import re
-import warnings
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from gossip.utils.caveat import Caveat
 from graphs.delimited import fold
 from graphs.delimited.decoding import OPENERS, choose_encoding, undecodable
 
@@ -62,13 +60,15 @@ def find_format(file: Path) -> str | None:
     return kind
 
 
-def sort_into_splits(files: Sequence[Path], root: Path, *, warns: bool = True) -> dict[str, list[Path]]:
+def sort_into_splits(files: Sequence[Path], root: Path) -> dict[str, list[Path]]:
     """Assign files to the splits "train", "val" and "test", by the last such word in their paths below `root`.
 
     A book may have "test" in its title. So unless another file has "train" in its name, the word must be the whole name of a
     file or of its top folder, apart from an ending such as _2 or _data, or be all that tells the name from another, as in
-    news_test.txt beside news.txt. Otherwise the file is used for training, with a warning if `warns`.
+    news_test.txt beside news.txt. Any other such name raises ValueError, unless the file is the only one.
     """
+    if len(files) == 1:
+        return {"train": list(files), "val": [], "test": []}
     names = {file: file.relative_to(root).as_posix() for file in files}
     splits_in_name = {file: [match.lastgroup for match in _SPLIT.finditer(name)][-1:] for file, name in names.items()}
     has_train = ["train"] in splits_in_name.values()
@@ -80,22 +80,30 @@ def sort_into_splits(files: Sequence[Path], root: Path, *, warns: bool = True) -
         top_name = _ENDING.sub("", re.split(r"[./]", names[file])[0])
         has_twin = fold(_SPLIT.sub("", names[file])) in unmarked
         if split != "train" and not (has_train or has_twin or _SPLIT.fullmatch(top_name)):
-            split = "train"
             ambiguous.append(file)
         splits[split].append(file)
-    if not splits["train"]:
-        splits = {"train": list(files), "val": [], "test": []}
-        ambiguous = list(files)
-    if warns and ambiguous and len(files) > 1:
-        warnings.warn(
-            Caveat(
-                f"The training text includes files whose names suggest validation or test data: {list_names(ambiguous)}. To "
-                "hold them out, put the word train into the names of the training files.",
-                "the training text may include validation or test files",
-            ),
-            stacklevel=2,
+    if ambiguous or not splits["train"]:
+        raise ValueError(
+            f"Cannot tell whether to train on files whose names suggest held-out data: {list_names(ambiguous or files)}. "
+            "To hold them out, put the word train into the name of a training file. To train on them, take val, dev, eval or "
+            "test out of their names."
         )
     return splits
+
+
+def choose_held_out(splits: Mapping[str, list[Path]]) -> tuple[list[Path], str]:
+    """Return the files named val, or else those named test, and a phrase that names all files that are not trained on."""
+    held_out = splits["val"] or splits["test"]
+    note = f"held out: {list_names(held_out)}" if held_out else ""
+    if splits["val"] and splits["test"]:
+        note += f"; not used: {list_names(splits['test'])}"
+    return held_out, note
+
+
+def describe_matches(by_split: Mapping[str, list[str]]) -> str:
+    """Name the files that `hold_out_matches` keeps from the training."""
+    files = [Path(file) for split, part in by_split.items() if split != "train" for file in part]
+    return f"not trained on, because of their names: {list_names(files)}"
 
 
 def hold_out_matches(data_files: str | Sequence[str]) -> dict[str, list[str]] | None:
@@ -105,7 +113,7 @@ def hold_out_matches(data_files: str | Sequence[str]) -> dict[str, list[str]] | 
     files = [Path(name).absolute() for names in matches for name in names if os.path.isfile(name)]
     if len(set(files)) < 2:
         return None
-    splits = sort_into_splits(files, Path(os.path.commonpath(files)), warns=False)
+    splits = sort_into_splits(files, Path(os.path.commonpath(files)))
     if splits["train"] == files:
         return None
     if unmatched := [text for text, names in zip(patterns, matches) if not names]:

@@ -31,7 +31,7 @@ from torch import Tensor
 
 from experiments.data import models
 from experiments.data.augment import _find_input_shape, _Standardising, preprocessing
-from experiments.data.files.text_files import FORMATS, hold_out_matches
+from experiments.data.files.text_files import FORMATS, describe_matches, hold_out_matches
 from experiments.data.models import libraries
 from experiments.data.models.factories import maker
 from experiments.data.partition import iid, number_groups, split_file
@@ -119,7 +119,8 @@ def hf(
     source = data_files if isinstance(data_files, str) else path
     traits: list[str] = []
     is_one_split = data_files and path in FORMATS.values() and not isinstance(data_files, Mapping)
-    if is_one_split and (by_split := hold_out_matches(data_files)):
+    by_split = hold_out_matches(data_files) if is_one_split else None
+    if by_split:
         data_files = by_split
         traits.append(TEST_FILES)
     local = hf_splits.find_files(path, name, data_files)
@@ -144,6 +145,8 @@ def hf(
     elif local.format == "text" and all(len(files) == 1 for files in local.splits.values()):
         test_rows = "last"  # its rows are the lines of one text
     parts = hf_splits.choose_test(splits, train, test, target, test_rows, split_seed)
+    if by_split:
+        parts = parts._replace(origin=f"{parts.origin} ({describe_matches(by_split)})")
     run |= {"n": n, "partition": partition}
     if pair is not None and form == "completion":
         return _completion_task(parts, pair, source, tokenizer, model or models.lstm, context, traits, **run)

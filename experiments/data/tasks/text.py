@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data.files.paths import existing
-from experiments.data.files.text_files import list_names, read_pieces, sort_into_splits
+from experiments.data.files.text_files import choose_held_out, read_pieces, sort_into_splits
 from experiments.data.models.factories import maker
 from experiments.data.models.transformer import GPT
 from experiments.data.partition import iid
@@ -29,15 +29,13 @@ def text(path: str, *, encoding: str | None = None, **run: Any) -> Supervised:
     column `file` has the relative paths of the training files.
     """
     root = Path(path).expanduser()
-    files = text_files(path)
-    held: list[Path] = []
-    if root.is_dir():
-        splits = sort_into_splits(files, root, warns=False)
-        files, held = splits["train"], splits["val"] or splits["test"]
+    splits = sort_into_splits(text_files(path), root)
+    files = splits["train"]
+    held, note = choose_held_out(splits)
     names = [file.relative_to(root).as_posix() if file != root else file.name for file in files]
     _check_size(path, sum(file.stat().st_size for file in files + held))
     texts, held_out = ([read(file, encoding) for file in part] for part in (files, held))
-    about = f"{path} (held out: {list_names(held)})" if held else path
+    about = f"{path} ({note})" if held else path
     task = next_character(texts, {"file": names}, about, held_out=held_out, **run)
     if held:
         task.add_trait(TEST_FILES)

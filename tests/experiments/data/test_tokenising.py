@@ -116,7 +116,7 @@ def test_files_named_val_or_test_are_held_out(tmp_path, tokenizer, command, caps
     assert f"held out: corpus/{names[1]}" in capsys.readouterr().out
 
 
-def test_a_pattern_of_files_holds_out_the_test_file(tmp_path, tokenizer, command, datasets):
+def test_a_pattern_of_files_holds_out_the_test_file(tmp_path, tokenizer, command, datasets, capsys):
     for name, text in zip(("train", "test"), TEXTS):
         (tmp_path / f"{name}.jsonl").write_text(
             json.dumps({"text": text}, ensure_ascii=False) + "\n", "cp1252", "replace"
@@ -124,15 +124,15 @@ def test_a_pattern_of_files_holds_out_the_test_file(tmp_path, tokenizer, command
     texts = [text.encode("cp1252", "replace").decode("cp1252") for text in TEXTS[:2]]
     assert command("dataset=json", "data_files=*.jsonl", "encoding=cp1252") == 0
     assert written() == [encoded(tokenizer, [text]) for text in texts]
+    assert f"because of their names: {tmp_path}/test.jsonl" in capsys.readouterr().out
 
 
-def test_a_title_with_the_word_test_is_trained_on_with_a_warning(tmp_path, tokenizer, command):
+def test_a_title_with_the_word_test_is_refused(tmp_path, command, capsys):
     (tmp_path / "books").mkdir()
     for name, text in zip(("a.txt", "the_acid_test.txt"), TEXTS):
         (tmp_path / "books" / name).write_text(text, "utf-8")
-    with pytest.warns(UserWarning, match="the_acid_test.txt"):
-        assert command("text=books") == 0
-    assert sum(written(), []) == encoded(tokenizer, TEXTS[:2])
+    assert command("text=books") != 0
+    assert "the_acid_test.txt" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("suffix", "library"), [("gz", gzip), ("bz2", bz2), ("xz", lzma)])

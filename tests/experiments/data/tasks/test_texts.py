@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from experiments.data.files.text_files import hold_out_matches
 from experiments.data.models.transformer import GPT
 from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks import movielens, shakespeare, text
@@ -102,10 +103,28 @@ def test_text_has_the_encoding_that_its_mark_or_the_option_names(tmp_path, encod
 
 @pytest.mark.parametrize("name", ["test_data.txt", "test-set.txt", "Validation Set 2.txt"])
 def test_file_with_a_split_and_a_general_word_as_its_name_is_held_out(tmp_path, name):
-    for file, letter in (("corpus.txt", "a"), ("The Acid Test.txt", "a"), (name, "b")):
+    for file, letter in (("corpus.txt", "a"), ("The Contest.txt", "a"), (name, "b")):
         (tmp_path / file).write_text(letter * 81)
     task = text.text(str(tmp_path), n=2, context=8)
     assert (task.targets.flatten().tolist(), task.test_targets.flatten().tolist()) == ([0] * 160, [1] * 80)
+
+
+@pytest.mark.parametrize("names", ["corpus.txt my_test.txt", "corpus.txt wiki_valid.txt", "test_1.txt test_2.txt"])
+def test_name_that_may_mean_a_test_set_is_refused_unless_it_is_the_only_one(tmp_path, names):
+    other, name = names.split()
+    (tmp_path / name).write_text("a" * 801)
+    assert text.text(str(tmp_path), n=2, context=8).size == 90
+    (tmp_path / other).write_text("b" * 801)
+    with pytest.raises(ValueError, match=f"Cannot tell whether to train.*{name}"):
+        text.text(str(tmp_path), n=2, context=8)
+    with pytest.raises(ValueError, match=name):
+        hold_out_matches(f"{tmp_path}/*.txt")
+
+
+def test_report_names_each_file_that_is_not_trained_on(tmp_path):
+    for name in ("train.txt", "val.txt", "my_test.txt"):
+        (tmp_path / name).write_text("a" * 81)
+    assert f"val.txt; not used: {tmp_path}/my_test.txt" in text.text(str(tmp_path), n=2, context=8).report()
 
 
 def test_language_model_that_ends_in_a_softmax_gets_no_second_one(tmp_path, caplog):
@@ -144,9 +163,13 @@ def test_shakespeare_partition_keeps_each_role_on_one_worker(tmp_path, monkeypat
 
 def test_invalid_text_files_and_options_raise_descriptive_errors(tmp_path):
     for name, content, words in [
-        ("latin", "é".encode("latin-1") * 900, "latin cannot be decoded.*0xe9.*task.encoding="),
-        ("wide", "Я так".encode("utf-16-le") * 900, "wide cannot be decoded.*byte 0.*task.encoding="),
-        ("unmarked", "to be".encode("utf-16-le") * 900, "unmarked cannot be decoded.*byte 0.*task.encoding="),
+        ("latin", "é".encode("latin-1") * 900, "latin cannot be decoded.*0xe9.*UTF-16.*task.encoding[^=]"),
+        ("wide", "Я так".encode("utf-16-le") * 900, "wide cannot be decoded.*byte 0.*UTF-16.*task.encoding[^=]"),
+        (
+            "unmarked",
+            "to be".encode("utf-16-le") * 900,
+            "unmarked cannot be decoded.*byte 0.*UTF-16.*task.encoding[^=]",
+        ),
         ("short", b"to be", "5 characters in 1 texts give 0 samples of task.context=64.*longer texts"),
         ("empty", b"", "0 characters in 1 texts give 0 samples"),
     ]:
