@@ -4,6 +4,8 @@ import copy
 from contextlib import suppress
 
 import gossip
+from experiments.data.supervised.intake import _inspect_labels
+from experiments.data.supervised.splitting import split
 from experiments.data.supervised.task import Supervised
 from gossip.utils.caveat import Caveat
 
@@ -22,12 +24,15 @@ def with_former_head(given: Supervised) -> Supervised:
 
 
 def with_former_split(given: Supervised) -> Supervised:
-    """Return a copy of the task for a run that began before 0.16.0, whose partition read other labels."""
+    """Return a copy of the task for a run that began before 0.16.0, whose partition read other labels.
+
+    A user's partition function is not called again, as it may have a state.
+    """
     task = given._copy()
     outcome = "The partition now gets the classes, so the workers may have other samples"
-    if given._former_split is not None:
+    if given._by_label is not None and (merged := _inspect_labels(given.train).merged) is not None:
         with suppress(ValueError):  # the run may be resumed with other options
-            task.train_on(given._former_split())
+            task.train_on(split(given._by_label, merged, given.n, given._seed))
             vars(task)["held_out"] = None
             outcome = "It keeps that partition, which may have too little skew"
     text = f"The run began before 0.16.0, whose partitions misread one-hot rows and rare binary floats. {outcome}."

@@ -12,7 +12,7 @@ from experiments.data.partition import Partition, iid, reshuffled, split_file
 from experiments.data.partition.rules import with_rule
 from experiments.data.sampling.sources import Source
 from experiments.data.supervised import intake
-from experiments.data.supervised.targets import BY_LABEL, WITHOUT_LABELS, name_partition
+from experiments.data.supervised.targets import WITHOUT_LABELS, name_partition
 from experiments.data.traits import _ENCODED_CLASSES, MIXED_LABELS
 from gossip.utils.caveat import Caveat
 
@@ -27,7 +27,6 @@ class Split(NamedTuple):
     has_labels: bool
     float_classes: int  # see `count_float_classes`
     reads_first_values: bool  # whether the labels come from the first value of each target
-    former: Callable[[], Partition] | None  # see `experiments._migrations.former_tasks`
     caveats: list[Caveat]
 
 
@@ -47,12 +46,12 @@ def split_samples(
     """Partition samples with indices. It sees the inputs as they were `given`, and the targets as they are `stored`."""
     is_blind = ignores_labels(partition)
     traits: set[str] = set()
-    former = None
+    merged = None
     float_classes = 0
     reads_first_values = False
     if labels is None and (not is_blind or intake.is_cheap(given)):
-        labels, traits, former, float_classes = intake._inspect_labels(stored)
-        reads_first_values = MIXED_LABELS not in traits and (former is None or float_classes > 0)
+        labels, traits, merged, float_classes = intake._inspect_labels(stored)
+        reads_first_values = MIXED_LABELS not in traits and (merged is None or float_classes > 0)
     has_labels = labels is not None
     if labels is None:
         labels = torch.zeros(given.size or 0, dtype=torch.int64)
@@ -62,19 +61,16 @@ def split_samples(
         traits |= input_traits
     if traits and getattr(partition, "func", None) is split_file.load:
         partition = partial(partition, relabelled=True)
-    former_split = None
     caveats = []
     try:
         parts = split(partition, labels, n, seed, inputs, columns)
-        if former is not None and name_partition(partition) not in WITHOUT_LABELS:
+        if merged is not None and name_partition(partition) not in WITHOUT_LABELS:
             traits.add(_ENCODED_CLASSES)
-            if name_partition(partition) in BY_LABEL:  # a user's function may have a state
-                former_split = partial(split, partition, former, n, seed)
     except (ValueError, LookupError) as error:
-        if former is None:
+        if merged is None:
             raise
         try:  # a checkpoint or a saved partition may fit only these
-            parts = split(partition, former, n, seed, inputs, columns)
+            parts = split(partition, merged, n, seed, inputs, columns)
         except ValueError, LookupError:
             raise error from None
         text = (
@@ -88,7 +84,7 @@ def split_samples(
             "exactly one entry per training sample."
         )
     found = frozenset(() if is_blind else traits)
-    return Split(parts, found, has_labels, float_classes, reads_first_values, former_split, caveats)
+    return Split(parts, found, has_labels, float_classes, reads_first_values, caveats)
 
 
 def split(
