@@ -47,8 +47,12 @@ class ScriptCollectives:
     def start(self, ranks: Sequence[int]) -> None:
         """Begin to count, for workers with these global ranks."""
         self._thread = threading.get_ident()
-        self._groups = [weakref.ref(group) for group in _find_groups(ranks)]
+        self.find_groups(ranks)
         self.restart()
+
+    def find_groups(self, ranks: Sequence[int]) -> None:
+        """Count the calls of the groups that exist now."""
+        self._groups = [weakref.ref(group) for group in _find_groups(ranks)]
 
     def stop(self) -> None:
         """Let the count be 0 until `restart`."""
