@@ -1,4 +1,4 @@
-"""The changelog lists the releases from the newest, and says what to compute again wherever `compare` knows a correction."""
+"""The changelog lists the releases from the newest, and only the newest says what to compute again."""
 
 import re
 
@@ -13,6 +13,10 @@ def test_releases_are_listed_from_the_newest():
     assert versions == sorted(versions, reverse=True) != []
 
 
-def test_releases_that_compare_names_have_results_to_compute_again():
-    listed = {release for release, text in SECTIONS.items() if "Compute again" in text}
-    assert {RELEASES[correction.revision] for correction in CORRECTIONS} <= listed
+def test_newest_release_has_results_to_compute_again_if_compare_names_it():
+    newest, text = next(iter(SECTIONS.items()))
+    assert "Compute again" in text or newest not in {RELEASES[correction.revision] for correction in CORRECTIONS}
+
+
+def test_earlier_releases_leave_their_corrections_to_the_manual():
+    assert [release for release, text in list(SECTIONS.items())[1:] if "Compute again" in text] == []
