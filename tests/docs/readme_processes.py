@@ -38,7 +38,7 @@ EXPECTED = {
         *TABLE,
         "averaged model",
         "mean ± standard error",
-        r"\* the cheapest, or .*",
+        r"\* worth its cost: the cheapest, or .*",
         r"note: eval/average/accuracy: .*",
     ],
     "graphs compare": [r"ring +torus +exponential"],
