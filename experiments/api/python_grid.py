@@ -9,6 +9,7 @@ import torch
 
 from experiments._overrides import strip_plus
 from experiments._words import ALIASES
+from experiments.api.late_binding import refuse_equal_values
 from experiments.config.limits import MOST_RUNS
 from experiments.config.validation.schema import KEYS
 from experiments.record.provenance.stated import COMPONENTS, is_taken
@@ -107,6 +108,7 @@ def _read_axis(axis: Axis, values: Any, label: str) -> list[_Value]:
         shown = labels or {key: _show(each, position) for key, each in arguments.items()}
         title = " ".join(f"{key}={each}" for key, each in shown.items())
         read.append(_Value(keys, position, arguments, labels, title))
+    refuse_equal_values({value.title: list(value.arguments.values()) for value in read})
     return read
 
 
