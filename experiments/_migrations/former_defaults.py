@@ -5,10 +5,10 @@ overrules a former default. `experiments._migrations.upgrade` reads stored confi
 """
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
-from omegaconf import DictConfig, flag_override
+from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments._migrations.added_options import _has_one_gradient
 from experiments._migrations.changed_defaults import CHANGED_DEFAULTS, ChangedDefault
@@ -23,6 +23,7 @@ from experiments._migrations.upgrade import (
     pooled_batchnorm,
 )
 from experiments._overrides import read_key, read_target
+from experiments._signatures import read_signature
 from experiments.config import optional_compressor, own_files, recipe_rate
 from experiments.record.provenance.effective import IDENTITY, class_of, is_simulated_live, is_walk
 from experiments.record.provenance.identity import read_origin
@@ -34,6 +35,7 @@ DEFAULT_ROUNDS = 300  # as in train.yaml
 HF_DEFAULTS = {"test_rows": "spread", "unlabelled": "auto"}  # the current defaults of the function `hf`
 STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stages, even if no length was given
 ANY_OPTIMIZER = "recipe_rate_for_any_optimizer"  # a recipe gave its rate to other kinds of optimizers too
+ONE_GRAPH = "one_graph_for_all_seeds"  # `topology.seed` did not follow `seed`
 
 # Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
 NEEDLESS_OVERRIDES = {"schedule.seed=0", "compressor=identity"}
@@ -203,6 +205,13 @@ FORMER_DEFAULTS = {
         revision=16,
         concerns=_had_rate_of_other_kind,
     ),
+    ONE_GRAPH: FormerDefault(  # before 0.22.0. A budget depends on the graph, so `keep_graph_seed` restores it
+        options=(),
+        predates=lambda stored: False,
+        shown_by=lambda stored: False,  # a resumed run keeps its stored options
+        restore=lambda config: config,
+        revision=17,
+    ),
     "statistics_mean_true": FormerDefault(  # before 0.10.0
         options=(),
         predates=_ignored_statistics,
@@ -232,6 +241,8 @@ def may_have_differed(config: StoredConfig) -> bool:
     The config must be resolved, but not yet fitted to its budget.
     """
     if is_walk(config["algorithm"]) and not config["count_idle"]:
+        return True
+    if (config["topology"] or {}).get("seed"):
         return True
     has_stages = {"T_max", "step_size", "milestones"} & (config["scheduler"] or {}).keys()
     has_warmup = config["warmup_epochs"] or config["warmup_steps"] or config["warmup_tokens"]
@@ -263,6 +274,18 @@ def keep_idle_counts(
     if any(map(counted_idle_workers, read_stored())):
         with flag_override(config, "readonly", False):
             config.count_idle = True
+
+
+def keep_graph_seed(config: DictConfig, former: Collection[str]) -> None:
+    """Give an unresolved config the one `topology.seed` of its sweep's earlier jobs, unless the user has set it."""
+    if ONE_GRAPH not in former or not isinstance(config.get("topology"), DictConfig):
+        return
+    node: Any = OmegaConf.to_container(config.topology)
+    if node.get("seed") == own_files.GRAPH_SEED and "_target_" in node:
+        seed = read_signature(own_files.target_of(node)).parameters["seed"].default if "_file_" in node else 0
+        if isinstance(seed, int | None):
+            with flag_override(config, "readonly", False):
+                config.topology.seed = seed
 
 
 def keep_statistics(config: RunConfig, record: Run, warn: Callable[[str], object]) -> RunConfig:

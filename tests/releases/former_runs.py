@@ -24,6 +24,7 @@ CASES = {
     "handshake": ("9423c22", "task=digits n=2 clock=live cost=wan cost.links.latency=0.002", "adpsgd"),
     "rescale": ("74568f2", "task=quadratic scheduler=exponential scheduler.gamma=0.7", "extra"),
     "recipe_rate": ("74568f2", "task=quadratic recipe=dpsgd optimizer=adam", "dpsgd"),
+    "one_graph": ("1928a76", "task=quadratic topology=erdos_renyi topology.p=0.6", "dpsgd"),
 }
 METRICS = ("eval/average/suboptimality", "eval/average/loss", "consensus/distance", "bits")
 

@@ -1,4 +1,4 @@
 _target_: graphs.erdos_renyi
 n: ${n}
 p: 0.3
-seed: 0  # selects the random graph
+seed: ${oc.select:seed,0}  # selects the random graph; by default the run's seed
