@@ -27,8 +27,6 @@ def _find_hint(keywords: Mapping[str, Any], message: str) -> str:
     if many := [key for key, value in keywords.items() if _holds_many(key, value, message)]:
         axes = ", ".join(f'"{key}": […]' for key in many)
         return f"For a run with each value of a list, call experiments.sweep(…, over={{{axes}}})."
-    if callable(keywords.get("graph")) and message.startswith("mixing must be"):
-        return 'For a graph that follows n, pass its name, as in graph="ring".'
     for key, value in keywords.items():
         is_named = f"{key}=" in message or (key == "dataset" and isinstance(value, str) and value in message)
         if is_named and (key in _NAMING or key.startswith("+")) and _UNKNOWN_KEY.search(message):

@@ -12,6 +12,7 @@ import torch
 
 import gossip
 from experiments._overrides import strip_plus
+from experiments.api.graph_functions import GraphFunction, is_graph_function
 from experiments.api.keywords import expand_short_keys, list_parameters, names_option, translate_keywords
 from experiments.api.object_nodes import find_built_in_node, make_node
 from experiments.api.task_maker import TaskMaker, makes_task, read_maker
@@ -32,7 +33,8 @@ from graphs.io.convert import as_topology
 # What to pass instead of an object for these options.
 _REMEDIES = {
     "task.loss": "it as loss=…",
-    **dict.fromkeys(("weights", "schedule"), "it as graph=…"),
+    "weights": "a name or a function, or else pass it as graph=…",
+    "schedule": "it as graph=…",
     "compressor": "a name, or an instance such as gossip.TopK(0.1)",
     "scheduler": "a name, or a function of the optimizer such as partial(StepLR, step_size=100)",
 }
@@ -77,6 +79,7 @@ class Call:
     # The objects among the options. Those of config groups go into the config as `nodes`, or into the algorithm as `parts`.
     evaluate_with: Any = None
     maker: TaskMaker | None = None  # of a task that a function makes. The task then replaces it as `model`
+    graph_functions: Mapping[str, GraphFunction] = dataclasses.field(default_factory=dict)  # these have `nodes` too
     inherits_optimizer: bool = False  # whether `optimizer` is the algorithm's own, with options such as weight_decay
     labels: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     group_objects: Mapping[str, Any] = dataclasses.field(default_factory=dict)
@@ -124,7 +127,7 @@ def read_call(call: Call) -> Call:
         call = _read_maker(call)
     else:
         call = replace(call, options=expand_short_keys(call.options, call.components))
-    return _bind_optimizer_options(_bind_method_options(call))
+    return _bind_optimizer_options(_bind_method_options(_read_graph_functions(call)))
 
 
 def _read_keywords(call: Call) -> Call:
@@ -177,6 +180,8 @@ def _read_objects(call: Call) -> Call:
     objects = {key: call.options[key] for key in nodes}
     if callable(scheduler):
         objects["scheduler"] = scheduler
+    if is_graph_function(call.options.get("weights")):
+        objects["weights"] = call.options["weights"]
     if callable(compressor) and not isinstance(compressor, type):
         objects["compressor"] = compressor
         if isinstance(call.algorithm, str | None) and (node := find_built_in_node("compressor", compressor)):
@@ -256,6 +261,19 @@ def _read_maker(call: Call) -> Call:
     keys = [key for key in options if strip_plus(key).startswith("task.")]
     maker = read_maker(call.model, {key.partition(".")[2]: options.pop(key) for key in keys})
     return replace(call, maker=maker, options=options)
+
+
+def _read_graph_functions(call: Call) -> Call:
+    """Take options such as `topology.p` for the functions that make the graph or its weights, and write their nodes."""
+    options = dict(call.options)
+    functions = {}
+    for group in ("topology", "weights"):
+        if is_graph_function(function := call.components.get(group)):
+            keys = [key for key in options if strip_plus(key).startswith(f"{group}.")]
+            maker = read_maker(function, {key.partition(".")[2]: options.pop(key) for key in keys})
+            functions[group] = GraphFunction(group, maker)
+    nodes = {**call.nodes, **{group: function.make_node() for group, function in functions.items()}}
+    return replace(call, options=options, graph_functions=functions, nodes=nodes)
 
 
 def _bind_method_options(call: Call) -> Call:
@@ -365,7 +383,9 @@ def _check_unused_options(options: Mapping[str, Any], call: Call) -> None:
         remedies = dict.fromkeys(("task", "train", "test", "data", "batch", "dtype", "device"), "the task")
     if call.maker is not None:
         remedies |= {key: f'your function, which gets **{{"task.{key}": …}}' for key in ("batch", "dtype", "device")}
-    if not isinstance(call.graph, str):
+    if "topology" in call.graph_functions:
+        remedies["topology"] = "your function"
+    elif not isinstance(call.graph, str):
         remedies |= dict.fromkeys(("topology", "weights"), "the graph, such as graphs.fdla(graphs.ring(8))")
     if not isinstance(call.algorithm, str):
         remedies |= dict.fromkeys(("algorithm", "recipe"), "the algorithm, such as gossip.Choco(gamma=0.2)")
@@ -408,5 +428,5 @@ def format_option(key: str, value: Any) -> str:
             raise ValueError(f"{key} takes no such object. Pass {_REMEDIES[key]}.") from None
         raise ValueError(
             f"experiments.run takes no {type(value).__name__} of this kind as {key}=…. It takes objects for algorithm, graph, "
-            "partition, loss, metrics, optimizer, scheduler, compressor, cost, clock, faults, attack and evaluate_with."
+            "weights, partition, loss, metrics, optimizer, scheduler, compressor, cost, clock, faults, attack and evaluate_with."
         ) from None

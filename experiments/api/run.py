@@ -73,6 +73,7 @@ from experiments.record.reporting.phases import time_job
 from experiments.run_config import RunConfig
 from experiments.runners.building import build
 from experiments.runners.devices import select_device
+from experiments.runners.graph_functions import FUNCTIONS
 from experiments.runners.setup import Setup
 from gossip.oracle.calls import tensors
 from gossip.run.imported_weights import lacks_default_weights
@@ -130,7 +131,8 @@ def run(
             ``gossip.Choco(compressor=gossip.TopK(0.1))``. Defaults to the algorithm of the option `recipe`, or "dpsgd".
         graph: a name, a topology such as ``graphs.torus(4, 4)``, a NetworkX graph, a mixing matrix or a schedule. By default
             the recipe's, or "ring". An option such as ``schedule="pairwise"`` draws from it with the run's seed, whereas a
-            schedule object keeps its own draws.
+            schedule object keeps its own draws. A function may make the graph, as may one that is given as `weights`. It gets
+            those of `n`, `seed` and `histograms` (the workers' label counts) that it takes, and for weights also `topology`.
         n: the number of workers. Defaults to that of the data sets, the graph or the task, or else 16.
         partition: "iid", "dirichlet", …, or a function of (labels, n, seed). The command's default is "dirichlet".
         optimizer: a name ("momentum", "adam"), a factory such as ``partial(torch.optim.SGD, lr=0.1)``, or an unused optimizer
@@ -210,8 +212,10 @@ def compose_call(call: Call) -> Composed:
     call = read_call(call)
     given = list_given_keys(call)
     call = choose_defaults(call)
-    objects = _build_graph(call.graph)
+    objects = {} if "topology" in call.graph_functions else _build_graph(call.graph)
     call = assign_workers(call, objects["schedule"].n if objects else None)
+    if call.graph_functions:
+        objects[FUNCTIONS] = {group: function.make_target() for group, function in call.graph_functions.items()}
     check_call(call)
 
     choices = {group: name for group, name in call.components.items() if isinstance(name, str)}
@@ -243,6 +247,7 @@ def run_call(call: Call, job: SweepJob | None = None) -> Result:
     recipe = str(call.options.get("recipe", ""))
     parts = {"model": call.model, "loss": call.loss, "partition": call.partition, **(call.data or {})}
     parts |= {"maker": call.maker.function} if call.maker else list_problem_functions(call.model)
+    parts |= {group: function.maker.function for group, function in call.graph_functions.items()}
     header = describe_objects(objects.get("algorithm"), parts)
     if call.labels:
         header[LABELS] = call.labels
@@ -289,7 +294,8 @@ def _merge_options(call: Call, choices: Mapping[str, str]) -> tuple[dict[str, An
 
 def _add_objects(call: Call, config: RunConfig, objects: dict[str, Any]) -> None:
     """Add the algorithm and the task to `objects` if the config cannot build them, and describe all objects in `config`."""
-    if objects and config["schedule"]["_target_"] != "graphs.as_schedule" and "schedule" not in call.options:
+    has_schedule = config["schedule"]["_target_"] != "graphs.as_schedule"
+    if "topology" in objects and has_schedule and "schedule" not in call.options:
         raise ValueError(
             "The recipe sets its own schedule, which a graph object would replace. Pass the graph by name, such as "
             'graph="torus".'

@@ -46,7 +46,15 @@ class TaskMaker(NamedTuple):
 
     def make(self, config: Mapping[str, Any]) -> Any:
         """Return the task. The global generators follow the function's `seed`, so its arguments determine its data."""
-        arguments = self.bind(config)
+        task = self.call(self.bind(config))
+        try:
+            check_task(task)
+        except TypeError:
+            raise ValueError(f"The function returned a {type(task).__name__}. {_FOR_MODELS}") from None
+        return task
+
+    def call(self, arguments: Mapping[str, Any], default_seed: int = 0) -> Any:
+        """Call the function, with the global generators seeded by its argument `seed`, or else by `default_seed`."""
         dtype = torch.get_default_dtype()
 
         def call() -> Any:
@@ -54,19 +62,18 @@ class TaskMaker(NamedTuple):
             return self.function(**arguments)
 
         seed = arguments.get("seed")
-        task = seeded(int(seed) if isinstance(seed, Integral) else 0, call)
-        try:
-            check_task(task)
-        except TypeError:
-            raise ValueError(f"The function returned a {type(task).__name__}. {_FOR_MODELS}") from None
-        return task
+        return seeded(int(seed) if isinstance(seed, Integral) else default_seed, call)
 
     def describe(self, config: Mapping[str, Any]) -> dict[str, Any]:
         """Return the config's task: the function and its arguments. The data follow from these, so they have no hash."""
+        return self.describe_call(self.bind(config))
+
+    def describe_call(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a config node with the function, the `given` arguments, and the defaults of the others."""
         node = _describe_task_part(self.function)
         if node.pop("_partial_", False):
             node["kind"] = node.pop("_target_")
-        arguments = describe_object({key: _spell(each) for key, each in (self.defaults | self.bind(config)).items()})
+        arguments = describe_object({key: _spell(each) for key, each in (self.defaults | dict(given)).items()})
         return node | {f"{key}_" if key in node else key: each for key, each in arguments.items()}
 
 

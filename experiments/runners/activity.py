@@ -11,8 +11,10 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 
 import gossip
+from experiments.data.histograms import offer_histograms
 from experiments.data.protocols import Task, layout_of
 from experiments.run_config import RunConfig
+from experiments.runners.graph_functions import FUNCTIONS, bind_functions
 from gossip.algorithms.walks_and_relays.random_walk import Walk
 from gossip.clocks.idle import has_idle_workers
 from gossip.run.lockstep import LockstepRun
@@ -119,7 +121,9 @@ def find_pace(config: RunConfig, task: Task, objects: Mapping[str, Any] | None =
         algorithm = parts["algorithm"] if "algorithm" in parts else instantiate(config["algorithm"])
         if not has_idle_workers(algorithm):
             return Pace()
-        schedule = parts["schedule"] if "schedule" in parts else instantiate(config["schedule"])
+        node = bind_functions(config, "schedule", parts.get(FUNCTIONS, {}))
+        with offer_histograms(lambda: task):
+            schedule = parts["schedule"] if "schedule" in parts else instantiate(node)
     except InstantiationException:  # building the run reports this error more clearly
         return Pace()
     if not isinstance(schedule, Schedule):  # the config only describes a graph that was given as an object

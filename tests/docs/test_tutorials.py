@@ -83,7 +83,10 @@ def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
     assert [row["runs"] for row in eval(last, names).rows] == [2] * 4
     assert set(names["frame"]["optimizer.lr"]) == {0.1, 0.3}
 
-    exec(blocks(TEXT["own-data"])[3].replace("alpha=", "rounds=1, progress=False, alpha="), names)
+    exec(blocks(TEXT["own-data"])[3].replace("rounds=300", "rounds=1, progress=False"), names)
+    assert "dpsgd unlike" in str(names["rings"])
+
+    exec(blocks(TEXT["own-data"])[4].replace("alpha=", "rounds=1, progress=False, alpha="), names)
     assert 0 < names["run"]["eval/average/fit"] < 1
 
 

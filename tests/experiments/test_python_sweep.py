@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import experiments
+import gossip
 import graphs
 from experiments.api.python_grid import list_points
 from experiments.record import records
@@ -53,7 +54,7 @@ def test_a_users_own_key_labels_is_passed_on():
         ({"algorithm": "dpsgd"}, "must be a list of values"),
         ({"model": torch.nn.Sequential(torch.nn.Linear(3, 2))}, "must be a list of values"),
         ({"graph": graphs.ring(4)}, "must be a list of values"),
-        ({"graph": [graphs.ring]}, 'graph="ring"'),
+        ({"graph": [graphs.erdos_renyi]}, "missing a required argument: 'p'"),
         ({"algorithm": ["choco", "dpsgd"], "gamma": [0.1]}, "a list of grids"),
         ({"lr": []}, "has no values"),
         ({("lr", "seed"): [(0.1,)]}, "tuple of 2 values"),
@@ -69,6 +70,44 @@ def test_a_bad_grid_is_refused_before_any_run(tmp_path, over, message):
     with pytest.raises(ValueError, match=message):
         experiments.sweep(model, DATA, DATA, over=over, folder=tmp_path, **TINY)
     assert not list(tmp_path.iterdir())
+
+
+def test_values_that_a_loop_has_bound_late_are_refused():
+    problems, noisy, models, methods = {}, {}, [], []
+    for spread in (1, 10):
+        b = spread * X[:4]
+
+        def loss(x, i):
+            return (x - b[i]).square().sum()  # noqa: B023
+
+        problems[f"spread {spread}"] = gossip.Problem(loss, 4, torch.zeros(3), optimum=b.mean(0))
+        noisy[spread] = gossip.Problem(loss, 4, torch.zeros(3), noise=spread)
+        models.append(lambda: torch.nn.Linear(3, spread))  # noqa: B023
+        methods.append(gossip.DPSGD(lambda parameters: torch.optim.SGD(parameters, 1 / spread)))  # noqa: B023
+    with pytest.raises(ValueError, match="model=spread 1 and model=spread 10 have the same code.*make_problem"):
+        experiments.sweep(over={"model": problems})
+    for over in ({"model": models}, {"algorithm": methods}):
+        with pytest.raises(ValueError, match="#1 and .* #2 have the same code"):
+            list_points(over, {}, "")
+
+    def make(b):
+        return gossip.Problem(lambda x, i: (x - b[i]).square().sum(), 4, torch.zeros(3))
+
+    bound = [gossip.Problem(lambda x, i, k=k: (x - k).square().sum(), 4, torch.zeros(3)) for k in (1, 2)]
+    for values in (noisy, bound, [make(X), make(2 * X)], {"a": models[0], "b": models[0]}):
+        assert len(list_points({"model": values}, {}, "")) == 2
+    assert len(list_points({("seed", "model"): list(enumerate(models))}, {}, "")) == 2
+
+
+def test_costs_with_equal_links_differ_only_in_their_work():
+    works = [gossip.work.Constant(1.0), gossip.work.Exponential(0.1), gossip.work.Slow()]
+    costs = [gossip.Cost(work, gossip.Links(latency=0.01, bandwidth=1e6)) for work in works]
+    costs.append(gossip.Cost(works[1], gossip.Links(latency=0.02, bandwidth=1e6)))
+    runs = experiments.sweep(task="quadratic", over={"cost": costs}, n=4, rounds=1, folder=None, progress=False)
+    same, other = (experiments.compare(each, by="cost.work", figure=False) for each in (runs[:3], runs[::3]))
+    assert [row["label"] for row in same.rows] == ["Constant", "Exponential", "Slow"]
+    assert not [note for note in same.notes if "differ in" in note]
+    assert set(re.findall(r"cost\.links[.\w]*", " ".join(other.notes))) == {"cost.links.latency"}
 
 
 def test_objects_that_cannot_be_copied_are_refused_before_any_run(tmp_path):
