@@ -194,3 +194,20 @@ def test_exported_model_reproduces_recorded_test_loss(run, tmp_path, capsys, mon
     assert not (tmp_path / "other.pt").exists()  # not even with pooled statistics
     assert export.main([str(tmp_path / "run"), f"out={tmp_path}/run/checkpoint.pt"]) == 2
     assert "is the checkpoint itself" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("options", "is_noted"),
+    [({}, True), ({"buffers": "mix"}, False), ({"partition": "iid"}, False), ({"graph": "path", "n": 12}, False)],
+)
+def test_note_names_local_statistics_only_if_workers_agree_and_fall_behind(options, is_noted):
+    y = torch.arange(200) % 4
+    x = 3 * torch.eye(4)[y] + torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
+    model = lambda: nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))  # noqa: E731
+    options = {"graph": "complete", "partition": "sorted", "n": 4, "lr": 0.3, "rounds": 20} | options
+    result = experiments.run(model, (x, y), (x, y), folder=None, progress=False, **options)
+    notes = str(records.read(result.folder).status.get("notes"))
+    assert ("statistics of BatchNorm" in notes) == is_noted
+    is_behind = result["eval/average/accuracy"] > result["eval/mean/accuracy"] + 0.03
+    assert is_behind == (is_noted or options["graph"] == "path")
