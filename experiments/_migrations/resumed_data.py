@@ -50,7 +50,8 @@ def has_other_partition(header: Mapping[str, Any], task: Any) -> bool:
     if stored:
         return stored != digest
     counts = (header.get("split") or {}).get("counts")
-    return counts is not None and counts != task.partition.counts.tolist()
+    unlabelled = task.partition.sizes[:, None].tolist()  # before 0.22.0, iid did not read the labels of a large Subset
+    return counts not in (None, task.partition.counts.tolist(), unlabelled)
 
 
 def describe_lost_row(header: Mapping[str, Any], task: object) -> str:

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.nn.utils.rnn import pad_sequence
 from torch.testing import assert_close
-from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 import experiments
 from experiments.data.partition import dirichlet
@@ -145,6 +145,38 @@ def test_unsupported_data_raises_and_unseeded_data_warns(monkeypatch):
     private = np.random.default_rng(0)
     with pytest.warns(UserWarning, match="cannot be repeated"):
         task_of(lambda: ((private.random(4), 0) for _ in range(9)))
+
+
+def test_dataset_is_kept_in_memory_only_if_two_whole_passes_agree():
+    class Rare(Noisy):
+        def __getitem__(self, i):
+            self.reads += 1
+            return X[i] + (self.reads == self.changed), Y[i]
+
+    data = Rare(24)
+    data.changed = None
+    assert torch.equal(task_of(data).inputs, X)
+    data.reads, data.changed = 0, 35  # after the first samples were read twice
+    with pytest.warns(UserWarning, match="cannot be repeated"):
+        assert isinstance(task_of(data).train, sources.Loaded)
+
+
+def test_labels_of_subsets_come_from_the_listed_targets():
+    data = Noisy(2000)
+    data.targets = [i % 2 for i in range(2000)]
+    order = torch.randperm(2000, generator=torch.Generator().manual_seed(0))
+    joined = ConcatDataset([Subset(Subset(data, order), range(1500)), Subset(data, [1, 1, 4])])
+    task = task_of(joined, partition=lambda y, n, seed: dirichlet(y, n, 1.0, seed=seed))
+    assert task.partition.labels.tolist() == [*(order[:1500] % 2).tolist(), 1, 1, 0]
+    assert data.reads < 300
+
+    class Relabelled(Subset):
+        def __getitem__(self, i):
+            return X[0], int(i == 7)
+
+        __getitems__ = None
+
+    assert sources.Loaded(Relabelled(data, range(0, 2000, 2))).listed_targets is None
 
 
 def padded(texts):
