@@ -1,4 +1,4 @@
-"""Under AllReduce and with `rescale`, a scheduler that one rank skips after an overflow is reported."""
+"""Different learning rates are reported under AllReduce, and refused where a correction follows them."""
 
 import logging
 from logging.handlers import BufferingHandler
@@ -9,6 +9,7 @@ import torch
 import gossip
 import graphs
 from tests.support import launch, values
+from tests.support.wrapped_threads import wrapped_in_threads
 
 
 def train(transport, algorithm, decides_together):
@@ -40,7 +41,7 @@ def train(transport, algorithm, decides_together):
 def three_loops(rank, size, store):
     transport = gossip.connect(rank, size, store)
     cases = [(gossip.AllReduce(), False), (gossip.AllReduce(), True), (gossip.DPSGD(), False)]
-    cases += [(gossip.EXTRA(), False), (gossip.EXTRA(), True)]
+    cases += [(gossip.EXTRA(rescale=False), False), (gossip.EXTRA(), True)]
     results = [train(transport, *case) for case in cases]
     gossip.disconnect()
     return results
@@ -53,4 +54,54 @@ def test_different_learning_rates_are_reported_once_where_replicas_drift_apart(t
     assert warnings == 1
     assert together == (0, 0)
     assert dpsgd_warnings == 0
-    assert [count for _, count in extra] == [1, 0]
+    assert [count for _, count in extra] == [0, 0]
+
+
+def step(optimizer, x):
+    x.grad = x.detach() - optimizer.transport.rank
+    optimizer.step()
+
+
+def enter_average(optimizer, path):
+    with optimizer.average_model():
+        pass
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "call"),
+    [
+        (gossip.EXTRA(), enter_average),
+        (gossip.LEAD(), lambda optimizer, path: optimizer.consensus_distance()),
+        (gossip.ProxSkip(), lambda optimizer, path: optimizer.finish()),
+        (gossip.SlowMo(), lambda optimizer, path: gossip.save(path, optimizer)),
+    ],
+)
+def test_rates_that_have_differed_in_one_step_are_refused(algorithm, call, tmp_path):
+    def loop(transport):
+        x = torch.nn.Parameter(torch.zeros(4))
+        optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), algorithm, graphs.complete(3), transport=transport)
+        for k in range(5):
+            optimizer.param_groups[0]["lr"] = 0.1 if k < 2 + (transport.rank == 2) else 0.05
+            step(optimizer, x)
+            if k == 1:
+                optimizer.consensus_distance()
+        with pytest.raises(ValueError, match=rf"different learning rates.*{type(algorithm).__name__}\(rescale=False\)"):
+            call(optimizer, tmp_path / "run.pt")
+
+    wrapped_in_threads(3, loop)
+    assert not (tmp_path / "run.pt").exists()
+
+
+def test_a_followed_scheduler_keeps_the_rates_equal_in_uneven_loops():
+    def loop(transport):
+        x = torch.nn.Parameter(torch.zeros(1))
+        optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), gossip.EXTRA(), graphs.complete(2), transport=transport)
+        scheduler = optimizer.follow(torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5))
+        with optimizer.join():
+            for _ in range(2 + 3 * transport.rank):
+                step(optimizer, x)
+                scheduler.step()
+        optimizer.finish()
+        return optimizer.param_groups[0]["lr"]
+
+    assert wrapped_in_threads(2, loop) == [0.1 / 32] * 2
