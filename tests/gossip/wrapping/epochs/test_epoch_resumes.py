@@ -113,6 +113,29 @@ def test_plain_schedulers_resume(path, caplog, name, loads_first):
     assert caplog.messages[0].endswith("at step 4.")
 
 
+@pytest.mark.filterwarnings("ignore:.*optimizer.step")
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_scheduler_from_inside_the_loop_is_refused_if_it_serves_several_epochs(path, is_kept):
+    def train(count, path):
+        optimizer, rates, scheduler = wrap(), [], None
+        for epoch in optimizer.epochs(range(2), count, checkpoint=path):
+            if epoch and not (is_kept and scheduler):
+                scheduler = lr_scheduler.LambdaLR(optimizer, lambda k: 0.5**k)
+            for _ in epoch:
+                rates.append(step(optimizer))
+                if scheduler:
+                    scheduler.step()
+        return rates
+
+    if is_kept:
+        train(2, path)
+        for file in (path, path.with_name("unbroken.pt")):
+            with pytest.raises(RuntimeError, match="LambdaLR was made inside the loop"):
+                train(5, file)
+    else:
+        assert train(2, path) + train(5, path) == train(5, None)
+
+
 def test_resume_names_a_plain_scheduler_that_it_replaces_or_lacks(path, caplog):
     run(wrap(), 1, path)
     for count in (2, 3):
