@@ -20,6 +20,7 @@ TaskGradient = Callable[[Tensor, Tensor, Any], Any]  # (models, worker ids, step
 
 COMPARED_COLUMNS = 4096
 _PROPERTIES = [getattr(Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device")]
+_AUTOGRAD = torch.autograd.grad, torch.autograd.backward, Tensor.backward
 _WITHOUT_VALUES = Tensor.__len__, Tensor.size, Tensor.numel, Tensor.dim, *_PROPERTIES
 ROW_RULE = (
     "Rows of x may be missing or permuted, so index the data by `workers`, as in x - b[workers], and sum the workers' "
@@ -46,8 +47,9 @@ class GradientWatch:
             gradient = getattr(wrapper.task, "gradient", wrapper.task)
         self.is_quiet = False
         self._is_ours = is_defined_in(gradient, *_OURS)
+        self._is_method = hasattr(gradient, "__self__")  # of a task, whose interface has any number of rows
         self._everyone = list(range(n))
-        self._reads_workers: bool | None = None  # None until rows first are missing or permuted
+        self._takes_any_rows: bool | None = None  # None until rows first are missing or permuted
         self._calls = 0
 
     def call(self, gradient: TaskGradient, x: Tensor, workers: Tensor, step: int | Tensor, state: State = None) -> Any:
@@ -65,29 +67,36 @@ class GradientWatch:
         return result
 
     def call_unchecked(self, gradient: TaskGradient, x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
-        """Call the function, and explain its errors. One that ignores `workers` gets the rows of all workers in their order."""
+        """Call the function, and explain its errors. Unless it `takes_any_rows`, it gets those of all workers in their order."""
         if self._is_ours:
             return gradient(x, workers, step)
         try:
-            if self._reads_workers or workers.tolist() == self._everyone:
+            if self._takes_any_rows or workers.tolist() == self._everyone:
                 return gradient(x, workers, step)
-            if self._reads_workers is None:
+            if self._takes_any_rows is None:
                 reads = Reads(workers)
                 try:
                     with reads:
                         result = gradient(x, workers, step)
-                    if reads.was_read:
+                    if self.takes_any_rows(reads):
                         return result
                 except Exception:  # as x - b raises for some of the rows
                     if reads.was_read:
                         raise
                 finally:
-                    self._reads_workers = reads.was_read
+                    self._takes_any_rows = self.takes_any_rows(reads)
             return _call_with_all_rows(gradient, x, workers, step, len(self._everyone))
         except Exception as error:
             if isinstance(step, Tensor) or workers.tolist() != self._everyone:
                 _add_hint(error, _describe_call(x, workers, step))
             raise
+
+    def takes_any_rows(self, reads: "Reads") -> bool:
+        """Return whether the function suits missing rows, given what a call has done with `workers`.
+
+        A plain function that uses autograd does not, as torch's losses divide by the number of rows.
+        """
+        return reads.was_read and (self._is_ours or self._is_method or not reads.uses_autograd)
 
     def _check_input(self, x: Tensor, before: Tensor, models: object, g: Tensor) -> None:
         """Refuse a gradient g that has overwritten the models. Any other write may be meant, as by `Embedding(max_norm=…)`."""
@@ -135,7 +144,7 @@ def _describe_call(x: Tensor, workers: Tensor, step: int | Tensor) -> str:
 
 
 class Reads(TorchFunctionMode):
-    """Records whether a tensor's values are read, other than by TorchScript or in another thread.
+    """Records whether a tensor's values are read, other than by TorchScript or in another thread, and whether autograd runs.
 
     A subclass of Tensor would miss `torch.func`, and fail in `torch.compile`.
     """
@@ -143,12 +152,15 @@ class Reads(TorchFunctionMode):
     def __init__(self, tensor: Tensor) -> None:
         super().__init__()
         self.was_read = False
+        self.uses_autograd = False
         self._tensor = tensor
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if torch.compiler.is_compiling():
             self.was_read = True  # compiled code cannot be watched
+        elif func in _AUTOGRAD:
+            self.uses_autograd = True
         elif not self.was_read and func not in _WITHOUT_VALUES:
             self.was_read = self._is_in((*args, *kwargs.values()))
         return func(*args, **kwargs)

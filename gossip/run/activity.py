@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.clocks.gradient import embed_rows
-from gossip.clocks.gradient_watch import Reads, TaskGradient
+from gossip.clocks.gradient_watch import GradientWatch, Reads, TaskGradient
 from gossip.clocks.rounds import checked_gradient
 from gossip.network.network import Network
 
@@ -46,10 +46,11 @@ class ActiveRowsGradient:
     """Asks a task for the gradients of a subset of the local workers.
 
     A gradient function such as `lambda x, workers, step: x - b` assumes that it gets the models of all workers. The first call
-    with a subset reveals this, because the function fails or never reads `workers`. From then on it gets all models.
+    with a subset reveals this, because the function fails or `watch` finds it out. From then on it gets all models.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, watch: GradientWatch) -> None:
+        self._watch = watch
         self._needs_all_rows: bool | None = None  # None until it is known
 
     def evaluate(
@@ -80,7 +81,7 @@ class ActiveRowsGradient:
                     result = checked_gradient(gradient, x, active, step)
             except RuntimeError, ValueError, IndexError, AssertionError:
                 result = None  # an error with another cause is raised again by the call with all rows
-            self._needs_all_rows = result is None or not reads.was_read
+            self._needs_all_rows = result is None or not self._watch.takes_any_rows(reads)
             if not self._needs_all_rows:
                 return result
         if isinstance(step, Tensor):

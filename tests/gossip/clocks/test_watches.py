@@ -9,7 +9,7 @@ import torch
 
 import gossip
 import graphs
-from gossip.clocks.gradient_watch import CHANGES_INPUT, GradientWatch
+from gossip.clocks.gradient_watch import CHANGES_INPUT, Reads
 from gossip.testing import check_algorithm
 from tests.support import slow_unless
 
@@ -80,9 +80,28 @@ def loss(x, workers, step):
     ],
 )
 def test_each_way_to_read_workers_is_seen(gradient):
-    watch = GradientWatch(gradient, N)
-    assert torch.equal(watch.call(gradient, B[:2], torch.tensor([3, 1]), torch.zeros(2)), B[:2] - B[[3, 1]])
-    assert watch._reads_workers
+    workers = torch.tensor([3, 1])
+    with Reads(workers) as reads:
+        assert torch.equal(gradient(B[:2], workers, torch.zeros(2)), B[:2] - B[[3, 1]])
+    assert reads.was_read
+
+
+def mean_by_backward(x, workers, step):
+    torch.nn.functional.mse_loss(x.requires_grad_(), B[workers]).backward()
+    return x.grad
+
+
+def mean_by_transform(x, workers, step):
+    return torch.func.grad(lambda x: (x - B[workers]).square().mean())(x)
+
+
+@pytest.mark.parametrize(
+    "options", [*SOME_ROWS, {"algorithm": gossip.FedAvg(count=2)}, {"algorithm": gossip.RandomWalk()}]
+)
+def test_a_mean_loss_takes_the_same_steps_when_rows_are_missing(options):
+    expected = simulate(lambda x, workers, _: (x - B[workers]) / N, **options)
+    for gradient in (mean_by_backward, mean_by_transform):
+        torch.testing.assert_close(simulate(gradient, **options), expected)
 
 
 @pytest.mark.parametrize("options", SOME_ROWS)
