@@ -8,7 +8,7 @@ from experiments.record.provenance.settings import dump, extract_setting, flatte
 from experiments.record.records import Run
 
 _WEIGHTS = "task.model.digest"
-_DATA = ("task.data", "task.samples")
+_DATA = ("task.data", "task.samples", "task.validation")
 _LENGTHS = ("rounds", "evaluate_every")  # in a run of some epochs, they follow from the data
 
 

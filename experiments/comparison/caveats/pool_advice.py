@@ -65,7 +65,7 @@ def _name_method(run: Run) -> tuple[str, str]:
 def _drop_draws(keys: list[str], runs: list[Run]) -> list[str]:
     """Leave out the data and the graph if they follow the seed once the options are pooled. Naming them could join other rows."""
     draws = {key for key, path in get_added_keys(runs[0]).items() if path in (TASK_DATA, TASK_SPLIT)}
-    draws |= {"task.data", "task.samples"}
+    draws |= {"task.data", "task.samples", "task.validation"}
     if GRAPH_NAME in runs[0].header and len(set(name_families(runs))) == 1:
         draws.add("topology")
     options = [key for key in keys if key not in draws]

@@ -39,7 +39,7 @@ _SIZE = re.compile(r"n|(topology|weights|schedule)\.(.*\.)?(n|shape)")
 _LENGTHS = re.compile(r"rounds|evaluate_every|local_steps|.*scheduler\.(T_max|steps)")
 # The hidden values that may not: a method's options, and a model's classes and code
 _CHOSEN = re.compile(r"algorithm\b(?!.*(seed|random_state)).*|model\b.*(\(\)|__code__)", re.IGNORECASE)
-_DATA = re.compile(r"task\.(data|samples|\w*path|graph_content\..*)|model\.data")
+_DATA = re.compile(r"task\.(data|samples|validation|\w*path|graph_content\..*)|model\.data")
 _FOLD = [("config", "task", "data"), ("config", "task", "samples")]
 _PATH = re.compile(r".*([/\\].*|\.[A-Za-z]\w*)")
 # What a user may compute from the size of each fold

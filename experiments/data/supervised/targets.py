@@ -100,16 +100,16 @@ def check_split(partition: Partition, first: Any, float_classes: int) -> Iterato
         yield Caveat(text, "the partition merged whole float targets into deciles")
 
 
-def match_columns(train: Any, test: Any) -> Any:
+def match_columns(train: Any, test: Any, name: str = "test") -> Any:
     """Return `test` with the columns of each DataFrame in the order of that in `train`, or `test` itself if they are.
 
     Raises ValueError if the tables share a name in different positions, but cannot be matched by their names.
     """
     if isinstance(train, Mapping) and isinstance(test, Mapping):
-        matched = {key: match_columns(train.get(key), part) for key, part in test.items()}
+        matched = {key: match_columns(train.get(key), part, name) for key, part in test.items()}
         return test if all(matched[key] is part for key, part in test.items()) else matched
     if isinstance(train, list | tuple) and isinstance(test, list | tuple) and len(train) == len(test) <= _MOST_TABLES:
-        parts = list(map(match_columns, train, test))
+        parts = [match_columns(*pair, name) for pair in zip(train, test)]
         if all(map(operator.is_, parts, test)):
             return test
         return parts if isinstance(test, list) else tuple(parts)
@@ -121,10 +121,10 @@ def match_columns(train: Any, test: Any) -> Any:
     if len(names) == len(test_names) == len(set(names) & set(test_names)):
         return test[names]
     # Numbers may be only the positions in two files.
-    shared = {name for name in set(names) & set(test_names) if isinstance(name, str)}
-    if any(name != other and name in shared for name, other in zip(names, test_names)):
+    shared = {column for column in set(names) & set(test_names) if isinstance(column, str)}
+    if any(column != other and column in shared for column, other in zip(names, test_names)):
         raise ValueError(
-            f"The columns of test, {test_names!r:.200}, do not match those of train, {names!r:.200}. Give both the same "
+            f"The columns of {name}, {test_names!r:.200}, do not match those of train, {names!r:.200}. Give both the same "
             "columns, or pass arrays to match them by position."
         )
     return test

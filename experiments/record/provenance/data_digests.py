@@ -17,10 +17,12 @@ def _is_opaque(config: RunConfig) -> bool:
 
 
 def digest_data(config: RunConfig, task: object) -> dict[str, str] | None:
-    """Return hashes of the training set, the test set and the partition, or None if the config describes the task."""
+    """Return hashes of each set of samples and of the partition, or None if the config describes the task."""
     if not _is_opaque(config) or not isinstance(task, Supervised):
         return None
     digests = {"training set": fingerprint(task.train), "test set": fingerprint(task.test)}
+    if task.own_validation is not None:
+        digests["validation set"] = fingerprint(task.own_validation)
     if (digest := digest_partition(task)) is not None:
         digests[f"partition among {task.n} workers"] = digest
     return digests
