@@ -38,6 +38,8 @@ def refuse_broadcasting(name: str, function: Any, outputs: Any, targets: Any) ->
     """Raise ValueError if `function` is one of torch's losses, and would repeat outputs or targets to match their shapes."""
     if not (find_definition(function) in _ELEMENTWISE and isinstance(outputs, Tensor) and isinstance(targets, Tensor)):
         return
+    if "none" in (getattr(function, "reduction", None), getattr(function, "keywords", {}).get("reduction")):
+        return  # that it returns no scalar is reported first
     pairs = list(zip_longest(reversed(outputs.shape), reversed(targets.shape), fillvalue=1))
     if all(a == b or 1 in (a, b) for a, b in pairs) and any(a != b for a, b in pairs):
         shapes = [str(("b", *t.shape[1:])).replace("'", "") for t in (outputs, targets)]
