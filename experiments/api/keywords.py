@@ -85,8 +85,8 @@ def _rename(keywords: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, 
         name = names.get(key, key)
         if name == "test" and name in spellings:
             raise ValueError(
-                f"A run evaluates on one data set, so keep {spellings[name]}=… or {key}=…. To validate too, hold out training "
-                "samples with validation=0.1."
+                f"A run evaluates on one data set, so keep {spellings[name]}=… or {key}=…. To validate too, pass those samples "
+                "as validation=…, or hold out training samples with validation=0.1."
             )
         if name in spellings:
             raise ValueError(f"{spellings[name]}=… and {key}=… mean the same. Keep one of them.")

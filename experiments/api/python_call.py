@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -195,13 +196,20 @@ def _read_objects(call: Call) -> Call:
 
 
 def _read_functions(call: Call) -> Call:
-    """Put the user's functions where the task takes them from."""
+    """Put the user's functions and validation samples where the task takes them from."""
     data = dict(call.data or {})
     options = dict(call.options)
     loss = None
     evaluate_with = options.pop("evaluate_with") if callable(options.get("evaluate_with")) else None
     if call.collate_fn is not None:
         data["collate_fn"] = call.collate_fn
+    if not isinstance(options.get("validation", 0), Real | str) and (samples := options.pop("validation")) is not None:
+        if call.is_named or call.is_task or call.has_task_function:
+            raise ValueError(
+                "This task has its own data, so validation must be a fraction of its training samples. Your samples go with "
+                "train and test, into Supervised(…, validation=…), or into the file of task=python."
+            )
+        data["validation"] = samples
     functions: dict[str, Any] = {"loss": call.loss, "metrics": call.metrics}
     for name, value in functions.items():
         if value is not DEFAULT and not callable(value) and _is_helper_key(name, options):

@@ -156,7 +156,8 @@ def run(
             function of the optimizer, and steps after each local step.
             A dict sets options of a group, as in ``optimizer={"lr": 0.1}``. In a function that `wandb.agent` calls, options
             that only other choices have are left out with a note, and `track` logs to the run that the function has opened.
-            `evaluate_with` may be the function itself.
+            `evaluate_with` may be the function itself. `validation` is a fraction of `train` to hold out, or your own samples
+            in any form of `test`.
 
     These are the common options, with their defaults. `gossip-sgd train --help` lists the choices of each component.
 
@@ -245,7 +246,7 @@ def run_call(call: Call, job: SweepJob | None = None) -> Result:
     given = [key for key in given if key not in foreign]
     advice = _advise_on_tuning(call, all_options)
     recipe = str(call.options.get("recipe", ""))
-    parts = {"model": call.model, "loss": call.loss, "partition": call.partition, **(call.data or {})}
+    parts = {"model": call.model, "loss": call.loss, "partition": call.partition, **_get_settings(call.data or {})}
     parts |= {"maker": call.maker.function} if call.maker else list_problem_functions(call.model)
     parts |= {group: function.maker.function for group, function in call.graph_functions.items()}
     header = describe_objects(objects.get("algorithm"), parts)
@@ -426,10 +427,15 @@ def _build_task(config: RunConfig, model: Any, train: Any, test: Any, partition:
         "model": _describe_task_part(model),
         **hash_samples(task),
         **describe_graph_samples(task, model),
-        **_describe_task_part({key: value for key, value in data.items() if key != "num_workers"}),  # changes no result
+        **_describe_task_part(_get_settings(data, "num_workers")),  # that changes no result
         **common,
     }
     return task
+
+
+def _get_settings(data: Mapping[str, Any], *ignored: str) -> dict[str, Any]:
+    """Return `data` without the validation samples, which are hashed like the other samples."""
+    return {key: value for key, value in data.items() if key not in ("validation", *ignored)}
 
 
 def _find_object_notes(call: Call, config: RunConfig, task: Any) -> Iterator[Note]:

@@ -89,6 +89,12 @@ def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
     exec(blocks(TEXT["own-data"])[4].replace("alpha=", "rounds=1, progress=False, alpha="), names)
     assert 0 < names["run"]["eval/average/fit"] < 1
 
+    *lines, last = blocks(TEXT["own-data"])[5].replace("rounds=300", "rounds=1, progress=False").splitlines()
+    exec("\n".join(lines), names)
+    (row,) = eval(last, names).rows
+    best = max(names["grid"], key=lambda run: run["eval/average/val_accuracy"])
+    assert row["eval/average/accuracy"].mean == best["eval/average/accuracy"]
+
 
 def test_custom_model_with_compression_matches_dpsgd_accuracy(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
