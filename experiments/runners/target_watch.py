@@ -37,7 +37,7 @@ class TargetWatch:
         value = saved["value"] if saved.get("metric") == key else evaluation.get(key, math.nan)
         if transport is not None:
             value = transport.gather(value, "compare with the target")[0]
-        is_reached = target.is_reached({key: value})
+        is_reached = evaluation["round"] > 0 and target.is_reached({key: value})  # a common start is a consensus
         self._latest = {"metric": key, "round": evaluation["round"], "value": float(value), "is_reached": is_reached}
         return {"metric": key, "target": target.value} if is_reached else None
 

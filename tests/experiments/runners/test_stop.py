@@ -40,7 +40,13 @@ def get_gap(record, round):
 
 @pytest.mark.parametrize(
     ("stop", "round"),
-    [("loss:2", 2), (f"eval/loss:{math.nextafter(2, 0)}", 3), ("eval/worst/loss:32", 0), ("loss:0.0078125", 6)],
+    [
+        ("loss:2", 2),
+        (f"eval/loss:{math.nextafter(2, 0)}", 3),
+        ("eval/worst/loss:32", 1),
+        ("consensus:1e-6", 1),
+        ("loss:0.0078125", 6),
+    ],
 )
 def test_run_ends_at_the_round_of_the_closed_form(stop, round):
     result = experiments.run(HALVING, stop=stop, **QUIET)
@@ -108,11 +114,11 @@ def test_stopped_run_equals_one_that_was_planned_to_end_there_and_resumes_like_i
     assert_same(rows(stopped.folder), [row for row in rows(whole.folder) if row["round"] != 6 or not has_closed])
 
 
-@pytest.mark.parametrize("evaluation", [0, 3])
-def test_stop_between_two_rounds_keeps_its_row_in_a_resume(evaluation, tmp_path):
+def test_stop_between_two_rounds_keeps_its_row_in_a_resume(tmp_path):
+    evaluation = 3
     whole = run(tmp_path / "whole", BY_SECONDS)
     row = whole.rows[evaluation]
-    assert not evaluation or row["round"] % 1
+    assert row["round"] % 1
     stopped = run(tmp_path / "stopped", BY_SECONDS, f"stop=suboptimality:{row[GAP]} checkpoint_every=100")
     assert_same(rows(stopped.folder), rows(whole.folder)[: evaluation + 1])
     run(stopped.folder, BY_SECONDS, f"resume={stopped.folder}")
@@ -183,7 +189,7 @@ def test_repeated_sweep_runs_no_stopped_job_again(here, tmp_path):  # noqa: F811
     here(*command)
     files = sorted(tmp_path.glob("sweep/*/run.json"))
     before = [file.read_text() for file in files]
-    assert [(json.loads(text)["status"], json.loads(text)["done"]) for text in before] == [("done", 0), ("done", 12)]
+    assert [(json.loads(text)["status"], json.loads(text)["done"]) for text in before] == [("done", 2), ("done", 12)]
     here(*command)
     assert [file.read_text() for file in files] == before
 
