@@ -81,6 +81,15 @@ def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog, modes
     assert f"wandb sync {tmp_path}/wandb/offline-run-" in caplog.text
 
 
+def test_a_long_study_is_cut_to_the_longest_job_type(tmp_path, monkeypatch):
+    def refuse(**options):
+        raise ConnectionError(options["job_type"])
+
+    monkeypatch.setattr(wandb, "init", refuse)
+    with pytest.raises(ConnectionError, match="^s{64}$"):
+        tracking._start_run("offline", CONFIG | {"study": "s" * 78}, tmp_path, 1.0, False, {}, ())
+
+
 @pytest.mark.integration
 def test_media_include_the_worker_table_and_graph_and_partition_images(tmp_path):
     mixing = {"n": 2, "entries": [[0, 0, 0.5], [0, 1, 0.5], [1, 0, 0.5], [1, 1, 0.5]]}
