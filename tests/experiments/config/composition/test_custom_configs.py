@@ -72,6 +72,14 @@ def test_a_file_may_write_options_as_the_command_line_does(text, words):
     assert config("+experiment=e") == config(*words.split())
 
 
+def test_a_label_does_not_load_the_built_in_study_of_its_name():
+    write("experiment/label", "study: consensus")
+    with pytest.raises(ValueError, match="may be a label or the built-in study.*override /study: consensus"):
+        config("+experiment=label")
+    write("experiment/loads", "defaults: [{override /study: consensus}]")
+    assert config("+experiment=loads")["n"] == 25
+
+
 def test_the_command_line_overrides_a_choice_by_a_plain_key():
     write("study/s", "topology: star")
     assert config("study=s", "topology=torus") == config("topology=torus")
