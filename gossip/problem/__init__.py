@@ -225,6 +225,9 @@ class Problem:
             measured = self._get_measured_objective().measure(x, optimum)
             if optimum is not None:  # first, as `compare` shows the first metric
                 found = {"suboptimality": measured["suboptimality"]} | found
+            if any(self._penalty) and "gradient_norm" not in self._omitted and (optimum is None or self._omitted):
+                l2, l1 = self._penalty
+                found["penalized_loss"] = measured["loss"] + (l2 / 2 * x.square() + l1 * x.abs()).sum(1)
             found |= measured
         found = {name: values for name, values in found.items() if name not in self._omitted}
         for name, metric in self._metrics.items():

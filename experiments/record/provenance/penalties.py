@@ -27,7 +27,7 @@ def name_l2(config: Mapping[str, Any]) -> str:
 
 def refuse_tuned_penalty(keys: Iterable[str], metric: str, config: Mapping[str, Any], knows_optimum: bool) -> None:
     """Raise ValueError if one of the tuned `keys` changes the function that the metric measures."""
-    if strip_statistic(metric) not in ("objective", *(OF_OPTIMUM if knows_optimum else ())):
+    if strip_statistic(metric) not in ("objective", "penalized_loss", *(OF_OPTIMUM if knows_optimum else ())):
         return
     for key in keys:
         is_decay = key.endswith("optimizer.weight_decay") and _get_coupled_optimizer(config)
