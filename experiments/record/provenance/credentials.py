@@ -1,24 +1,26 @@
 """Keeps credentials out of everything that is stored or shown: strings whose key ends in token, secret, password or api_key.
 
+An option that reads one through an interpolation is a credential too, and the resolved config lists these under `COPIES`.
 A stored config has `MASK` in place of one, so it is no part of a run's identity. One on the command line moves to the
 environment at once, so that Hydra, the jobs' names and the files of a sweep or a search see only an interpolation.
 """
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from experiments._overrides import read_target, split_override
 
 MASK = "***"
-_KEY = re.compile(r"(token|secret|password|api[_-]?key)$", re.IGNORECASE)
+COPIES = "_credentials_"
+_KEY = re.compile(r"(token|secret|password|(api|access|secret)[_-]?key)$", re.IGNORECASE)
 _SPECIAL_TOKEN = re.compile(
     r"(?<![a-z])(bos|eos|eot|eod|pad|padding|unk|unknown|sep|separator|cls|mask|start|end|stop|image|special)[_-]?token$",
     re.IGNORECASE,
 )
 _MARKER = re.compile(r"<.*>|\[.*\]")  # the form of other special tokens
-_NO_VALUE = re.compile(r"\s*|None|\?\?\?|\$\{[\w.:]+\}")
+_NO_VALUE = re.compile(r"\s*|None|\?\?\?|\*\*\*\d+|\$\{[\w.:]+\}")
 _HEADER_FIELDS = ("config", "choices", "labels", "setup", "built_optimizer", "problem")
 _SHORTEST = 6  # characters; a shorter value is not searched for in texts, where it may be any word
 _QUOTED = r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'"""
@@ -39,11 +41,28 @@ def is_credential(key: object, value: object) -> bool:
 
 def hide(node: Any, key: object = "") -> Any:
     """Return nested dicts and lists, which are the value of `key`, with `MASK` for each credential."""
+    return _hide(node, str(key), _list_copies(node))
+
+
+def _hide(node: Any, path: str, copies: Collection[str]) -> Any:
     if isinstance(node, Mapping):
-        return {name: hide(value, name) for name, value in node.items()}
+        return {name: _hide(value, _join(path, name), copies) for name, value in node.items()}
     if type(node) in (list, tuple):
-        return type(node)(hide(value, key) for value in node)
-    return MASK if is_credential(key, node) else node
+        return type(node)(_hide(value, path, copies) for value in node)
+    return MASK if _is_masked(path, node, copies) else node
+
+
+def _is_masked(path: str, value: object, copies: Collection[str]) -> bool:
+    return is_credential(path, value) or (path in copies and isinstance(value, str) and not _NO_VALUE.fullmatch(value))
+
+
+def _list_copies(config: Any) -> Collection[str]:
+    copies = config.get(COPIES) if isinstance(config, Mapping) else None
+    return copies if isinstance(copies, list) else ()
+
+
+def _join(path: str, name: object) -> str:
+    return f"{path}.{name}" if path else str(name)
 
 
 def hide_in_header(header: Mapping[str, Any]) -> dict[str, Any]:
@@ -112,14 +131,14 @@ def names_credential(arguments: Iterable[str]) -> bool:
     return any(is_credential(key, value or "the next argument") for key, value in map(split_override, arguments))
 
 
-def _find(node: Any, path: str = "") -> Iterator[tuple[str, str]]:
+def _find(node: Any, path: str = "", copies: Collection[str] = ()) -> Iterator[tuple[str, str]]:
     if isinstance(node, Mapping):
         for name, value in node.items():
-            yield from _find(value, f"{path}.{name}" if path else str(name))
+            yield from _find(value, _join(path, name), copies or _list_copies(node))
     elif isinstance(node, list | tuple):
         for value in node:
-            yield from _find(value, path)
-    elif is_credential(path, node):
+            yield from _find(value, path, copies)
+    elif _is_masked(path, node, copies):
         yield path, node
 
 

@@ -14,8 +14,11 @@ import gossip
 import graphs
 from experiments import compare as compare_command
 from experiments import export, tune
+from experiments.config.options import compose_config
+from experiments.config.resolving import resolve_config
 from experiments.record import records, writing
 from experiments.record.provenance import credentials
+from experiments.record.provenance.settings import find_differences
 from experiments.record.tracking.wandb_service import make_settings
 from tests.support.command import here  # noqa: F401
 from tests.support.configs import config
@@ -106,6 +109,50 @@ def test_a_resume_and_an_export_read_it_again_or_name_it(project, here, capsys):
         assert "task.token is a credential" in capsys.readouterr().err
     assert export.main(["a", "out=model.pt"]) == 0
     assert find_leaks() == []
+
+
+def test_options_that_read_one_are_masked_however_short_it_is(project):
+    os.environ.update(SERVICE_TOKEN="7", PAD_TOKEN="p")
+    options = ["task=mine.py:make", "+my_secret='7'", "task.token=${my_secret}", "+task.copy=${task.token}"]
+    options += ["+task.chain=[a,'${task.copy}']", "+task.header='Bearer ${oc.env:SERVICE_TOKEN}'"]
+    options += ['+task.same="7"', "+task.pad=${oc.env:PAD_TOKEN}", "+task.time=${now:%f}", "task.login=${task.same}"]
+    resolved = resolve_config(compose_config(options))
+    assert (resolved["task"]["copy"], resolved["task"]["header"]) == ("7", "Bearer 7")
+    stored = credentials.hide(resolved)
+    changed = {key: value for key, value in stored["task"].items() if value != resolved["task"][key]}
+    assert changed == {"token": "***", "copy": "***", "chain": ["***", "***"], "header": "***"}
+    with pytest.raises(ValueError, match="task.copy is a credential"):
+        credentials.refuse_hidden(stored | {"task": stored["task"] | {"token": "7"}})
+    earlier = {key: value for key, value in resolved.items() if key != credentials.COPIES}  # it has them unmasked
+    assert find_differences(earlier, resolved) == {}
+
+
+@pytest.mark.integration
+def test_a_copy_in_an_option_or_a_helper_key_leaves_no_trace(project, here):  # noqa: F811
+    os.environ["SERVICE_TOKEN"] = TOKEN
+    given = ["+auth=${oc.env:SERVICE_TOKEN}", "task.token=${auth}", "task.login=${auth}"]
+    here(*SMALL, *given, "checkpoint_every=2", "hydra.run.dir=a")
+    here(*SMALL, *given, "rounds=4", "resume=a", "hydra.run.dir=b")
+    assert records.read("b").config["task"]["login"] == "***"
+    assert find_leaks() == []
+
+
+def test_runs_that_differ_in_a_masked_option_share_no_row_in_silence(tmp_path, monkeypatch):
+    def write(seed, value, machine="here"):
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / machine))
+        header = writing.make_header({"seed": seed, "task": {"pool_token": value}})
+        record = writing.Writer(tmp_path / str(seed), header, planned=1)
+        record.log({"round": 1, "eval/average/loss": seed})
+        record.finish()
+        return tmp_path / str(seed)
+
+    runs = [write(0, "cls"), write(1, "cls"), write(2, "mean"), write(3, "cls", "there")]
+    assert all(records.read(run).config["task"] == {"pool_token": "***"} for run in runs)
+    for chosen, sizes, has_note in [(runs[:2], [2], False), (runs[:3], [2, 1], False), (runs[::3], [2], True)]:
+        found = experiments.compare(chosen, figure=False)
+        assert list(map(len, found.members.values())) == sizes
+        assert any("may differ in task.pool_token" in note for note in found.notes) == has_note
+    assert len(experiments.compare(runs[:3], pool="task.pool_token", figure=False).members) == 1
 
 
 @pytest.mark.integration
