@@ -168,9 +168,8 @@ def test_legacy_post_fault_checkpoint_resumes_on_configured_schedule(launch, tmp
     """They replaced any schedule by the topology after a fault. A run whose schedule is that topology saves the same."""
     options = ("faults=kill", "faults.round=2", "checkpoint_every=6", "scheduler=constant")
     commanded(tmp_path / "first", *options, "rounds=6")
-    _, record = commanded(
-        tmp_path / "second", *options, "schedule=matchings", f"resume={tmp_path / 'first'}", f"launch={launch}"
-    )
+    options += ("schedule=matchings", "resume_changed=true")
+    _, record = commanded(tmp_path / "second", *options, f"resume={tmp_path / 'first'}", f"launch={launch}")
     bits = [row["bits"] for row in record.rows]
     peers = [
         (after - before) / 640 * N / 4 for before, after in pairwise(bits)

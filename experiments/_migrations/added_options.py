@@ -40,6 +40,7 @@ NEWER_KEYS: dict[str, Any] = {
     "cost.all_gradients": False,
     "budget": None,
     "fitted": None,
+    "before_resume": None,
     "stop": None,
     "init": "common",
     "average_attackers": False,

@@ -11,7 +11,7 @@ from multiprocessing import forkserver
 
 import gossip
 from experiments import console
-from experiments.config import checkpoint_config
+from experiments.config import stored_code
 from experiments.jobs.job import DIVERGED
 from experiments.record import writing
 from experiments.runners.loop import TrainingLoop
@@ -37,7 +37,7 @@ def prepare():
     import_for_good("tests.support.fork_server", "torch_geometric.nn", "wandb", "experiments.compare")
     for command in ("train", "compare"):  # runpy warns of a module that is imported already
         del sys.modules[f"experiments.{command}"]
-    checkpoint_config._list_built_in_targets()
+    stored_code._list_built_in_targets("task")
     writing.read_versions()
     writing.read_git_state()
     gossip.gamma_is_unstable = lambda *_: False  # this trial takes seconds, and can only add a warning

@@ -36,4 +36,4 @@ def config(*overrides: str) -> dict[str, Any]:
             values.append(override)
     unresolved = pickle.loads(_kept(*(str(override.input_line) for override in files)))
     ConfigLoaderImpl._apply_overrides_to_config(values, unresolved)
-    return resolve_config(unresolved)
+    return resolve_config(unresolved, overrides if unresolved.resume else ())  # a resume keeps the other options

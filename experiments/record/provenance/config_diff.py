@@ -12,7 +12,7 @@ from experiments.record.provenance.settings import encode, extract_setting, flat
 from experiments.run_config import GROUPS
 
 _EMPTY_CHOICES = {"scheduler": "constant", "clock": "lockstep", "cost": "none", "faults": "none", "attack": "none"}
-_LABELS = ("recipe", "study", "code", "fitted")  # not compared, because their effects show in the other keys
+_LABELS = ("recipe", "study", "code", "fitted", "before_resume")  # not compared, as the other keys show their effects
 
 
 def advise_options(
@@ -137,7 +137,8 @@ def _find_choice(group: str, node: Mapping[str, Any], chosen: str | None) -> tup
     def distance(name: str) -> tuple[bool, int, int]:
         file = files[name]
         keys = {*file, *file["defaults"]} - {"defaults"}
-        changed_values = sum(file[key] != node[key] for key in node if key in file)
+        values = flatten_config(node)
+        changed_values = sum(value != values.get(key, value) for key, value in flatten_config(file).items())
         return name != chosen, len(keys ^ node.keys()), changed_values
 
     name = min(files, key=distance, default=None)

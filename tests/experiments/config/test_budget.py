@@ -174,7 +174,7 @@ def test_a_resumed_run_spends_the_rest_of_its_budget(tmp_path):
         return records.read(tmp_path / name).rows[-1]
 
     first = run("first", "budget=simulated:0.3")
-    last = run("more", f"budget=simulated:1 resume={tmp_path / 'first'} cost.links.latency=0.09")
+    last = run("more", f"budget=simulated:1 resume={tmp_path / 'first'} cost.links.latency=0.09 resume_changed=true")
     assert (first["round"], last["round"]) == (14, 14 + math.floor((1 - first["simulated"]) / 0.1001))
     assert 0.9 < last["simulated"] <= 1
 

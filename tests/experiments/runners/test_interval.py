@@ -83,15 +83,16 @@ def test_resumed_interval_run_matches_uninterrupted_run(tmp_path, faults):
 
 
 @pytest.mark.integration
-def test_a_resume_may_change_the_interval_or_the_workers_but_not_drop_it(tmp_path):
+def test_a_resume_may_change_the_workers_but_not_the_interval(tmp_path):
     options = (*SLOW, "scheduler=constant")
     run(tmp_path / "first", *options, "rounds=2", "checkpoint_every=2")
     options += (f"resume={tmp_path / 'first'}",)
-    assert run(tmp_path / "longer", *options, "interval=0.05")[1][-1]["samples"] == 32 * (2 * 2.5 + 4 * 4)
+    with pytest.raises(ValueError, match="interval=0.03 before and 0.05 now"):
+        run(tmp_path / "longer", *options, "interval=0.05")
     with pytest.warns(UserWarning, match="resumed by n=2"):
         assert run(tmp_path / "two", *options, "n=2", "resume_average=true")[1][-1]["samples"] == 32 * (2 * 2.5 + 4 * 2)
     with pytest.raises(ValueError, match="is from a run with an interval"):
-        run(tmp_path / "without", *options, "interval=null")
+        run(tmp_path / "without", *options, "interval=null", "resume_average=true")
 
 
 @pytest.mark.slow

@@ -145,9 +145,12 @@ def test_resumed_processes_equal_unbroken_ones(features, algorithm, tmp_path):
     compare_resumed_with_unbroken(features, algorithm, tmp_path)
 
 
-def test_survivors_resume_as_a_smaller_run_without_faults(tmp_path):
+def test_survivors_resume_as_a_smaller_run_only_from_their_average(tmp_path):
     words = [*COMMON.split(), "partition=iid", "scheduler=constant", f"task._target_={__name__}.Spiking"]
     train.run(configs.config(*words, "faults=kill", "faults.round=2", "rounds=3"), tmp_path / "first")
-    with pytest.warns(UserWarning, match="another graph"):
-        train.run(configs.config(*words, "n=3", "rounds=5", f"resume={tmp_path / 'first'}"), tmp_path / "second")
+    words += ["n=3", "faults=none", "rounds=5", f"resume={tmp_path / 'first'}"]
+    with pytest.raises(ValueError, match="n=4 before and 3 now"):
+        train.run(configs.config(*words, "resume_changed=true"), tmp_path / "second")
+    with pytest.warns(UserWarning, match="resumed by n=3"):
+        train.run(configs.config(*words, "resume_average=true"), tmp_path / "second")
     assert records.read(tmp_path / "second").rows[-1]["round"] == 5

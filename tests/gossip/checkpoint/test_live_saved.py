@@ -153,7 +153,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     ("change", "lacks", "told"),
     [
         ((), "live-", r"no checkpoint at .*live-0\.pt"),
-        (("n=4",), None, "holds n=3 workers, but this run has n=4"),
+        (("n=4",), None, "n=3 before and 4 now"),
         (("algorithm=choco",), None, "run with algorithm._target_=gossip.DPSGD"),
         (("optimizer=adam",), None, "has SGD for opt, and this run has Adam"),
         (("rounds=20",), None, r"at round 2\d already"),

@@ -47,5 +47,5 @@ def test_choices_in_the_help_exist(show):
 def test_full_help_explains_every_option_and_shows_the_given_values(show):
     explanations, _, rest = show("--help-all", "rounds=7").partition("== The choices")
     options = set(yaml.safe_load((train.CONF / "train.yaml").read_text(encoding="utf-8")))
-    assert options - set(re.findall(r"\w+", explanations)) == {"defaults", "hydra", "fitted"}
+    assert options - set(re.findall(r"\w+", explanations)) == {"defaults", "hydra", "fitted", "before_resume"}
     assert "\nrounds: 7\n" in rest

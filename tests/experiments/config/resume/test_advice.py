@@ -18,11 +18,10 @@ SMALL = "task=quadratic n=4"
 @pytest.mark.parametrize(
     ("begun", "given"),
     [
-        ("algorithm=choco compressor=block_sign n=4 partition=iid task.model.hidden=[3] batch=2", ""),
-        (f"{SMALL} algorithm=demo optimizer=adam seed=2 topology=path weights=max_degree", ""),
-        (f"{SMALL} algorithm=adpsgd cost=stragglers scheduler=step scheduler.gamma=0.5", SMALL),
-        (f"{SMALL} clock=asynchronous cost=stragglers", "task=quadratic clock=asynchronous cost=stragglers"),
-        (f"{SMALL} algorithm=exact_diffusion topology=complete", f"{SMALL} algorithm=exact_diffusion"),
+        ("algorithm=choco compressor=block_sign n=4 partition=iid task.model.hidden=[3] batch=2", "algorithm=dpsgd"),
+        (f"{SMALL} algorithm=demo optimizer=adam seed=2 weights=max_degree", "algorithm=dpsgd weights=auto seed=0"),
+        (f"{SMALL} algorithm=adpsgd cost=stragglers scheduler=step scheduler.gamma=0.5", "algorithm=dpsgd cost=none"),
+        (f"{SMALL} algorithm=exact_diffusion topology=complete", "topology=ring n=5"),
         (f"{SMALL} recipe=choco_sign", f"{SMALL} algorithm=diloco algorithm.fragments=2"),
         (f"{SMALL} scheduler=cosine optimizer=momentum", f"{SMALL} scheduler=cosine"),
         ("n=2 task.model=logreg partition=iid", "task=quadratic"),

@@ -10,7 +10,8 @@ import experiments
 import gossip
 from experiments import train
 from experiments.config.options import compose_config, make_config
-from experiments.config.resume.optimizer_options import _DEFAULTS, keep_options, with_saved_numbers
+from experiments.config.resume.left_out import keep_options
+from experiments.config.resume.optimizer_options import with_saved_numbers
 from experiments.record import records
 from experiments.record.provenance.settings import find_differences
 from gossip import checkpoint
@@ -87,7 +88,7 @@ def test_a_longer_run_from_the_best_model_records_the_length_of_its_schedule(tmp
 def test_a_checkpoint_cannot_choose_code_or_interpolations(stored):
     default = make_config([])
     config = compose_config(["resume=run"])
-    keep_options(config, default | {"optimizer": default["optimizer"] | stored}, [], has_record=False)
+    keep_options(config, default | {"optimizer": default["optimizer"] | stored}, [], has_record=False, choices={})
     assert config.optimizer == default["optimizer"]
 
 
@@ -110,11 +111,6 @@ def test_python_keeps_an_omitted_rate_and_refuses_a_factory_with_another(tmp_pat
     rates.append(0.01)
     with pytest.raises(ValueError, match="cannot change"):
         experiments.run(optimizer=make_optimizer, rounds=4, resume=best, **options)
-
-
-def test_the_listed_defaults_are_those_of_the_command():
-    config = make_config([])
-    assert {key: config[key] for key in _DEFAULTS} == _DEFAULTS
 
 
 @pytest.mark.parametrize("schedule", [{}, {"warmup_steps": 2}])

@@ -123,9 +123,12 @@ def test_sweep_goes_on_with_another_value_and_names_it(here):
 
 
 @pytest.mark.integration
-def test_change_of_an_option_that_is_named_like_the_length_is_named_on_resume(here):
-    Path("mine.py").write_text("import graphs\n\ndef make(n, budget=1):\n    return graphs.ring(n)\n")
+def test_change_of_an_option_that_is_named_like_the_length_is_refused_on_resume(here, capsys):
+    Path("mine.py").write_text(
+        "import graphs\n\ndef make(n, budget=1):\n    return (graphs.path, graphs.ring)[budget - 1](n)\n"
+    )
     options = ["task=quadratic", "n=4", "track=off", "checkpoint_every=2", "topology=mine.py:make"]
     here(*options, "rounds=2", "++topology.budget=1", "hydra.run.dir=a")
-    here(*options, "rounds=4", "++topology.budget=2", "hydra.run.dir=b", "resume=a")
-    assert any("budget=1 before and 2 now" in note.text for note in records.read("b").notes)
+    with pytest.raises(SystemExit):
+        here(*options, "rounds=4", "++topology.budget=2", "hydra.run.dir=b", "resume=a")
+    assert "budget=1 before and 2 now" in capsys.readouterr().err
