@@ -26,6 +26,7 @@ from experiments.runners.processes.determinism import deterministic_if_asked
 from experiments.runners.processes.failures import find_divergence
 from experiments.runners.processes.outcome import WorkerError, under_torchrun
 from experiments.runners.processes.supervisor import SupervisedWorker
+from experiments.runners.same_problem import probe_problem, refuse_other_problem
 from experiments.runners.trainer import Setup, agree_on_run, build
 from gossip.membership.store import serve
 from gossip.network.transports.addresses import address, forget_interface, use_interface_to
@@ -151,6 +152,7 @@ def _run_coordinator(
     """Run the coordinator, while a thread starts and supervises its children. `store_port` is None on one host."""
     children = config["n"] if store_port is None else 1
     saves = bool(config["checkpoint_every"])
+    probe = probe_problem(setup.task)
     cancelled = threading.Event()
     devices = devices_of(config["device"], children)  # here, as each thread has its own current device
 
@@ -158,7 +160,7 @@ def _run_coordinator(
         try:
             launch.run_processes(
                 _run_child_worker,
-                (config, coordinator.address, store_port),
+                (config, coordinator.address, store_port, probe),
                 children,
                 timeout=config["launch"]["timeout"],
                 threads=threads,
@@ -193,10 +195,12 @@ def _run_child_worker(
     config: RunConfig,
     coordinator: Address,
     store_port: int | None,
+    probe: list[float],
     supervised: SupervisedWorker,
 ) -> None:
     """Train one worker in a child process of the coordinator. The launcher reports its errors and its death."""
     setup = build(config)
+    refuse_other_problem(probe, probe_problem(setup.task))
     with (
         contextlib.closing(Uplink(coordinator, rank, supervised.restarts, timeout=None)) as uplink,
         deterministic_if_asked(config),
