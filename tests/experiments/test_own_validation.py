@@ -111,6 +111,19 @@ def test_resume_refuses_other_samples_and_none(run):
             run(rounds=8, resume=first.folder, **other)
 
 
+def test_resume_refuses_a_file_whose_samples_have_changed(tmp_path):
+    def run(line, **options):
+        (tmp_path / "mine.py").write_text(FILE + line)
+        task = {"task": "python", "task.path": str(tmp_path / "mine.py")}
+        return experiments.run(folder=tmp_path, checkpoint_every=6, **task | SMALL | options)
+
+    first = run("validation = x[120:], y[120:]")
+    for line in ("validation = x[110:140], y[110:140]", ""):
+        with pytest.raises(ValueError, match="had other validation samples"):
+            run(line, resume=first.folder, rounds=7)
+    assert run("validation = x[120:], y[120:]  # the same", resume=first.folder, rounds=7)["round"] == 7
+
+
 def test_tuned_chooses_on_it_in_other_processes(tmp_path):
     over = {"lr": [0.01, 1.0], "seed": [0, 1]}
     study = experiments.sweep(MODEL, TRAIN, TEST, validation=VALIDATION, over=over, n_jobs=2, folder=tmp_path, **SMALL)
