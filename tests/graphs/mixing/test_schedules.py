@@ -325,3 +325,10 @@ def test_aperiodic_schedule_rebuilds_same_matrix_after_cache_eviction():
     for k in range(200):
         s(k)
     assert torch.equal(s(0), first)
+
+
+def test_a_list_that_is_shorter_than_the_horizon_is_told_to_give_its_period():
+    matrices = [torch.eye(2)] * 3
+    with pytest.raises(IndexError, match=r"no matrix for round 3.*horizon=64.*period=len\(matrices\)"):
+        _ = Schedule(2, lambda k: matrices[k]).symmetric
+    assert Schedule(2, lambda k: matrices[k], period=len(matrices)).symmetric
