@@ -12,7 +12,7 @@ from gossip.traffic.dry_run import keep_generators
 
 
 class RowsGradient(BatchGradient):
-    """A `BatchGradient` of m workers. Each worker's own first gradient gives its training loss and BatchNorm statistics.
+    """A `BatchGradient` of m workers. Each worker has its own first gradient, for its training loss and BatchNorm statistics.
 
     Args:
         evaluate_rows: like `uncounted`, for parameters (k, d) and their rows (k,) among the m.
@@ -63,6 +63,14 @@ class RowsGradient(BatchGradient):
         rows = list(range(self._m))
         self.data.count(rows, torch.ones(self._m, dtype=torch.float64, device="cpu"), is_gradient)
         return self.serve(x, rows, is_gradient)
+
+    def settle(self) -> None:
+        super().settle()
+        self._final |= self._served
+
+    def _reopen(self, rows: list[int]) -> None:
+        self._served = (self._served if self._first else set(range(self._m))) - {*rows}
+        self._first = True
 
     def _note_served(self, rows: list[int]) -> None:
         self._served.update(rows)

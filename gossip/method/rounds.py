@@ -1,5 +1,6 @@
 """`Round`: the argument `run` of a `Method`'s formulas where the workers can communicate."""
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple, overload
 
 import torch
@@ -10,6 +11,7 @@ from gossip.algorithm import Algorithm
 from gossip.compress.compressor import compress, lossless
 from gossip.devices import upload
 from gossip.method._rows import is_number
+from gossip.method._stacks import join_slots, watch_stacks
 from gossip.method.run import Step, _Batch
 from gossip.method_hooks import MISSED
 from gossip.network.codec import tensor_versions
@@ -23,11 +25,11 @@ from graphs.numbers import whole
 
 
 class _Compressed(NamedTuple):
-    """A result of `compress`: its rows, their version at that time, and the payload that they were decoded from."""
+    """A result of `compress`, or a stack of results: its rows, their version at that time, and the indices of its payloads."""
 
     rows: Tensor
     versions: tuple[int, ...]
-    payload: Payload
+    indices: tuple[int, ...]
 
 
 class Round(Step):
@@ -66,22 +68,28 @@ class Round(Step):
 
     _attribute_hints = {"^neighbors$": "Write run.neighbours."}
     _default_hint = f"{Step._default_hint} It also has mix, neighbours, exchange, average, compress, coin and pick."
-    _partial_sums: tuple[Tensor, ...] = ()  # the results of `mix` that would shrink the models if they replaced them
 
     def __init__(self, method: Any, state: Any, batch: _Batch, net: Network) -> None:
         super().__init__(method, state, batch, net)
+        self._payloads: list[Payload] = []
         self._compressed: list[_Compressed] = []
-        self._sent: set[int] = set()  # indices of `_compressed`
+        self._stacks: list[_Compressed] = []
+        self._sent: set[int] = set()  # indices of `_payloads`
+        self._unconfirmed: list[Tensor] = []  # the results of a masked `mix` without `partial`
         self._has_sent = False
         self._has_heard = False  # whether it has called `neighbours`
         self._memory: Any = None  # the compressor's, until the round's first `compress` has used it
         self._has_used_memory = False
 
     @overload
-    def mix(self, v: Tensor, /, *, to: Tensor | bool | None = None) -> Tensor: ...
+    def mix(self, v: Tensor, /, *, to: Tensor | bool | None = None, partial: bool = False) -> Tensor: ...
     @overload
-    def mix(self, v: Tensor, w: Tensor, /, *others: Tensor, to: Tensor | bool | None = None) -> tuple[Tensor, ...]: ...
-    def mix(self, v: Tensor, /, *others: Tensor, to: Tensor | bool | None = None) -> Tensor | tuple[Tensor, ...]:
+    def mix(
+        self, v: Tensor, w: Tensor, /, *others: Tensor, to: Tensor | bool | None = None, partial: bool = False
+    ) -> tuple[Tensor, ...]: ...
+    def mix(
+        self, v: Tensor, /, *others: Tensor, to: Tensor | bool | None = None, partial: bool = False
+    ) -> Tensor | tuple[Tensor, ...]:
         """Return Σ_j W_ij v_j, over the worker and its neighbours. Several tensors travel as one message, and give a tuple.
 
         `to` is one truth value: whether this worker sends. The result is that of `run.mix(to * v)`, so a silent worker's term is
@@ -90,12 +98,19 @@ class Round(Step):
         - event-triggered CHOCO-SGD: `q = run.compress(s.x - s.copy)`, `s.copy += fires * q`, `s.sum += run.mix(q, to=fires)`;
         - push-sum: `s.u = s.u - awake * s.u + run.mix(s.u, to=awake)`.
 
-        It does not suit models: `s.x = run.mix(s.x, to=awake) - …` shrinks them. Average those with `neighbours`.
+        It does not suit models: `s.x = run.mix(s.x, to=awake) - …` shrinks them. Average those with `neighbours`. So a
+        call that sends `s.x` without a number as its weight, or whose result becomes `s.x`, is refused, unless `partial=True`
+        confirms that you mean this sum.
         """
         if to is None:
             results = self._on_rows(self._mix, v, *others)
         else:
             results = self._on_rows(self._mix_some, to, v, *others)
+            if not partial and to is not True:
+                has_weight = any(result.ndim == 0 for result in results)
+                if not has_weight and any(map(self._workers.is_model, (v, *others))):
+                    raise self._blame_partial_sum("calls run.mix(s.x, to=…)")
+                self._unconfirmed += results
         return results if others else results[0]
 
     @overload
@@ -132,6 +147,10 @@ class Round(Step):
     def exchange(self, v: Tensor, *, to: Tensor | bool | None = None) -> Tensor | tuple[Tensor, Tensor]:
         """Send slot j of v (K, …) to neighbour j, and return what each neighbour has sent. The graph must be undirected.
 
+        To compress each neighbour's message, stack one result of `compress` for each slot. That very stack has their size:
+
+            received = run.exchange(torch.stack([run.compress(row) for row in v]))
+
         `to` selects the slots that are sent, and makes the result a pair (values, heard), as in `neighbours`.
         """
         if to is not None:
@@ -146,10 +165,11 @@ class Round(Step):
         """Return C(v) in the shape of v, where C is the method's option `compressor`.
 
         Declare it as in `compressor: gossip.Compressor = gossip.TopK(0.1)`.
-        If this very tensor goes to `mix` or `neighbours` in this round, the message has the compressed size. Any tensor that is
-        computed from it travels whole. A compressor's memory, such as the count of `WarmUp`, also advances if `to` is false.
+        If this very tensor goes to `mix` or `neighbours` in this round, the message has the compressed size. So has a
+        `torch.stack` of such tensors that goes to `exchange`. Any other tensor that is computed from it travels whole. A
+        compressor's memory, such as the count of `WarmUp`, also advances if `to` is false.
         """
-        return self._on_rows(self._compress, v)
+        return watch_stacks(self._on_rows(self._compress, v), self._note_stack)
 
     def coin(self, p: float) -> bool:
         """Return true with the probability p. All workers share each toss, without a message, so they may branch on it."""
@@ -199,9 +219,8 @@ class Round(Step):
 
     def _exchange(self, v: Tensor) -> Tensor:
         self._check_exchange(v)
-        self._has_sent = True
-        self._net.send_each(v)
-        return self._net.receive_each()[0].clone()
+        self._net.send_each(self._encode(v, by_slot=True) or v)
+        return self._net.receive_each()[0].to(v.dtype, copy=True).view(v.shape)
 
     def _check_mask(self, operation: str, to: Tensor) -> None:
         if to.dtype != torch.bool:
@@ -235,12 +254,7 @@ class Round(Step):
         self._net.send(message)
         self._net.receive(total)
         pieces = total.split([v[0].numel() for v in floats], 1)
-        results = tuple(piece.to(v.dtype).reshape(v.shape) for piece, v in zip(pieces, floats))
-        for v, result in zip(floats, results):
-            # At x = 0, adding the sum to x looks like storing it. And a silent 0 is missing from no sum.
-            if v.shape == x.shape and v[~to].any() and x.any():
-                self._partial_sums += (result.clone(),)
-        return results
+        return tuple(piece.to(v.dtype).reshape(v.shape) for piece, v in zip(pieces, floats))
 
     def _gather_some(self, to: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
         self._check_mask("neighbours", to)
@@ -249,9 +263,8 @@ class Round(Step):
     def _exchange_some(self, to: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
         self._check_exchange(v)
         self._check_mask("exchange", to)
-        self._has_sent = True
         slots = v.flatten(0, 1)
-        return self._deliver(to.view(len(v), -1).expand(v.shape[:2]), slots, slots)
+        return self._deliver(to.view(len(v), -1).expand(v.shape[:2]), self._encode(v, by_slot=True) or slots, slots)
 
     def _deliver(self, to: Tensor, part: Tensor | Payload, rows: Tensor) -> tuple[Tensor, Tensor]:
         """Send `part`, whose values are `rows`, where `to` (m,) or (m, K) says so. Return the slots (m, K, …), and `heard`."""
@@ -300,35 +313,59 @@ class Round(Step):
             self._has_used_memory = True
         payload = compress(compressor, flat, self._net.keys(), self._memory)
         rows = payload.dense().to(v.dtype, copy=True).view(v.shape)
-        self._compressed.append(_Compressed(rows, tensor_versions((rows,)), payload))
+        self._compressed.append(_Compressed(rows, tensor_versions((rows,)), (len(self._payloads),)))
+        self._payloads.append(payload)
         return rows
 
-    def _encode(self, v: Tensor) -> Payload | None:
-        """Note that v is sent. Return its payload if it is an unchanged result of `compress`."""
-        self._has_sent = True
-        for index, (rows, versions, payload) in enumerate(self._compressed):
+    def _note_stack(self, stack: Tensor, pieces: Sequence[Tensor]) -> None:
+        def note(rows: Tensor, *slots: Tensor) -> None:
+            found = [self._find_payloads(slot, self._compressed) for slot in slots]
+            if all(found) and all(slot.dtype == rows.dtype for slot in slots):
+                self._stacks.append(_Compressed(rows, tensor_versions((rows,)), sum(found, ())))
+
+        if self._workers.is_in_formulas:
+            self._workers.on_rows(note, stack, *pieces)
+
+    def _find_payloads(self, v: Tensor, among: list[_Compressed]) -> tuple[int, ...]:
+        """Return the indices of the payloads that v was decoded from, or none if it has changed since."""
+        for rows, versions, indices in among:
             if v is rows and versions == tensor_versions((v,)):
-                if v.is_inference() and not torch.equal(v.view(len(v), -1), payload.dense()):  # it has no version
-                    return None
-                self._sent.add(index)
-                return payload
-        return None
+                if v.is_inference():  # it has no version
+                    decoded = torch.stack([self._payloads[index].dense() for index in indices], 1)
+                    return indices if torch.equal(v.view(decoded.shape), decoded) else ()
+                return indices
+        return ()
+
+    def _encode(self, v: Tensor, by_slot: bool = False) -> Payload | None:
+        """Note that v is sent. Return its payload if it is an unchanged result of `compress`, or `by_slot` a stack of such."""
+        self._has_sent = True
+        indices = self._find_payloads(v, self._stacks if by_slot else self._compressed)
+        if not indices:
+            return None
+        self._sent.update(indices)
+        payloads = [self._payloads[index] for index in indices]
+        return join_slots(payloads) if by_slot else payloads[0]
 
     def _explain(self, error: RuntimeError) -> None:
         if self._has_heard or self._usage.reads_slots:
             blame_slots(error, (*self._net.neighbours.shape, self._state.x.shape[1]), self._state.x.dtype)
 
+    def _blame_partial_sum(self, fact: str) -> TypeError:
+        return TypeError(
+            f"{self._name} {fact}. Silent workers count as 0 in that sum, so the models shrink. Write xs, heard = "
+            "run.neighbours(s.x, to=…), and s.x = s.x + (run.weights * heard) @ (xs - s.x). If your formula makes up for the "
+            "missing terms, give run.mix partial=True."
+        )
+
     def _finish(self) -> None:
         name = self._name
-        if self._partial_sums and any(torch.equal(each, self._state.x) for each in self._partial_sums):
-            self._warn(
-                f"{name} stores run.mix(…, to=…) in s.x. Silent workers count as 0 in that sum, so the models shrink. Write "
-                "xs, heard = run.neighbours(s.x, to=…), and s.x = s.x + (run.weights * heard) @ (xs - s.x)."
-            )
-        if self._has_sent and len(self._sent) < len(self._compressed) and not lossless(self._method.get_compressor()):
+        if any(map(self._workers.is_model, self._unconfirmed)):
+            raise self._blame_partial_sum("stores run.mix(…, to=…) in s.x")
+        if self._has_sent and len(self._sent) < len(self._payloads) and not lossless(self._method.get_compressor()):
             text = (
                 f"{name} does not send a result of run.compress, so its messages count with their full size. Give that very "
-                "tensor to run.mix or run.neighbours. For CHOCO-SGD, keep a running sum of run.mix(q)."
+                "tensor to run.mix or run.neighbours, or torch.stack([run.compress(row) for row in v]) to run.exchange. For "
+                "CHOCO-SGD, keep a running sum of run.mix(q)."
             )
             self._warn(Caveat(text, "a compressed tensor was not sent, so the bytes are those of whole tensors"))
         if self._sent and not self._net.schedule.static and not _accepts_changing_graphs(self._method):

@@ -3,12 +3,14 @@
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.clocks.gradient import BatchGradient
 from gossip.devices import CPU, upload
 from gossip.method._calls import Call
 from gossip.method._metrics import NotStarted, fill_with_nan
@@ -163,6 +165,9 @@ class Step(AttributeHints):
         Under `wrap`, any other x than the step's first `s.x` needs `optimizer.step(closure)`. A worker that has no batch, as
         after the end of its data, gets 0. If the method sets `uses_optimizer`, λx is left to `step`.
 
+        A worker's first gradient at `s.x` itself on the step's batch updates BatchNorm's statistics, and gives the recorded
+        training loss. If a step has none, its first gradient does. A `round` does not change what a `local_step` has recorded.
+
         With `full`, it uses all N samples of the worker, as SVRG and SARAH do, and for a `Problem` it leaves out the noise. With
         batches of b, that counts as N/b steps in the simulated time. Dropout has the same masks in every such call.
 
@@ -186,7 +191,7 @@ class Step(AttributeHints):
         self._usage.reads_gradient = True
         if full or samples is not None or where is not None or self._call is not None:
             return self._ask("grad", x, full, samples, where)
-        return self._on_task(self._grad, x)
+        return self._on_task(partial(self._grad, is_at_model=self._workers.is_model(x)), x)
 
     def loss(
         self, x: Tensor, *, full: bool = False, samples: Samples | None = None, where: Tensor | bool | None = None
@@ -195,10 +200,9 @@ class Step(AttributeHints):
 
         Its options are those of `grad`. It takes as much simulated time, but adds nothing to the axis `gradients`.
 
-        A worker's first `grad` on the step's batch gives the recorded training loss, and updates BatchNorm's statistics. If a
-        simulated step reads its data only in other ways, it gets one further pass for these, which the run does not count.
-        A gradient function of your own gets no such pass, and the step's last `loss` is recorded. A worker that `where`
-        leaves out of the whole step keeps its last loss.
+        If a simulated step reads its data without a `grad` on its batch, it gets one further pass for the recorded training loss
+        and BatchNorm's statistics, which the run does not count. A gradient function of your own gets no such pass, and the
+        step's last `loss` is recorded. A worker that `where` leaves out of the whole step keeps its last loss.
         """
         if full or samples is not None or where is not None or self._call is not None:
             return self._ask("loss", x, full, samples, where)
@@ -363,9 +367,14 @@ class Step(AttributeHints):
         self._check_shape(operation, x.shape[1:], tuple(self._state.x.shape[1:]))
         return x.to(self._state.x.dtype)
 
-    def _grad(self, x: Tensor) -> Tensor:
+    def _expect_gradient(self, rows: Sequence[int], is_at_model: bool) -> None:
+        if isinstance(self._batch.grad, BatchGradient):
+            self._batch.grad.expect(rows, is_at_model)
+
+    def _grad(self, x: Tensor, is_at_model: bool) -> Tensor:
         x = self._as_models("grad", x)
         grad = self._batch.grad
+        self._expect_gradient(range(len(x)), is_at_model)
         return torch.zeros_like(x) if grad is None else self._add_decay(grad(x), x)
 
     def _loss(self, x: Tensor) -> Tensor:
@@ -386,8 +395,13 @@ class Step(AttributeHints):
         given = {"where": where, "samples": None if samples is None else as_indices(self._name, samples)}
         given = {key: value for key, value in given.items() if value is not None}
 
+        is_at_model = self._workers.is_model(x)
+
         def evaluate(rows: list[int], x: Tensor, *values: Tensor) -> Tensor:
-            return self._evaluate(self._make_request(operation, rows, x, full, **dict(zip(given, values))))
+            request = self._make_request(operation, rows, x, full, **dict(zip(given, values)))
+            if request.is_gradient and not request.reads_data:
+                self._expect_gradient(list(compress(rows, request.where)), is_at_model)
+            return self._evaluate(request)
 
         if (call := self._call) is None:
             return self._on_task(partial(evaluate, list(range(len(self._state.x)))), x, *given.values())

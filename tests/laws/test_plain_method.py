@@ -49,6 +49,7 @@ class Tracking(gossip.Method):
         differences = run.neighbours(run.compress(x)) - x
         x = x + 0.1 * run.weights @ differences.tanh()
         x = x + 0.01 * run.edges @ run.exchange(differences * run.rand_like(run.edges)[:, None])
+        x = x + 0.01 * run.edges @ run.exchange(torch.stack([run.compress(row) for row in differences]))
         if run.first or run.coin(0.5):
             s.heads = s.heads + 1
             x = (x + run.average(x)) / 2
@@ -81,7 +82,9 @@ class Sleepy(gossip.Method):
         asked, _ = run.exchange(wanted, to=wanted)
         qs, heard = run.neighbours(run.compress(x - s.anchor), to=asked)
         x = x + 0.1 * (heard * run.rand_like(heard, shared=True)) @ qs
-        change, scale = run.mix(run.compress(x - s.anchor), x[0], to=~is_called)
+        replies, heard = run.exchange(torch.stack([run.compress(row - x) for row in xs]), to=wanted)
+        x = x + 0.01 * heard @ replies
+        change, scale = run.mix(run.compress(x - s.anchor), x[0], to=~is_called, partial=True)
         s.anchor = s.anchor + change / (1 + scale.abs())
         if run.k == 2:
             run.reset_optimizer()
@@ -133,10 +136,12 @@ class Choosing(gossip.Method):
         j = (run.rand_like(torch.zeros(7)) * run.samples).long()
         g = run.grad(s.x, samples=j) / (1 + run.loss(s.x, samples=j[:3], where=run.i > 0))
         g = g + run.grad(0.9 * s.x, where=run.i == run.k % run.n)
+        g = g + run.grad(s.x, where=run.i % 2 == run.k // 2 % 2)
         s.x = run.call(descend, s.x - run.lr * g, run.i % 3)
 
     def round(self, s, run):
         cross = sum(run.grad(x, where=edge > 0) for x, edge in zip(run.neighbours(s.x), run.edges))
+        cross = cross + run.grad(s.x, where=run.i % 2 == run.k % 2)
         s.x = run.mix(s.x - run.lr * cross)
 
 
@@ -220,12 +225,11 @@ SETTINGS = {
         {"mixing": lambda k: weigh((0, 1), (1, 3), absent=2) if 1 <= k < 3 else WHOLE, "restarts": {1: {}, 3: {2: 1}}},
     ),
 }
-# (case, methods, the refusal or None if the results differ, the reason)
+# (case, methods, the refusal, the reason)
 EXCEPTIONS = [
     ("a directed graph", [Tracking, Sleepy], "undirected graph", "a slot's neighbour does not hear this worker"),
     ("an interval", [Tracking, ZerothOrder], "defines no local_step", "their one step is inside the round"),
     ("wrap", [Distilling, Choosing], "[Uu]nder wrap", "the user's loop has the data"),
-    ("statistics under wrap", [Tracking], None, "the loop's own pass updates them, before the round's first gradient"),
 ]
 each_method = pytest.mark.parametrize("method", METHODS)
 
@@ -235,10 +239,6 @@ def expect_listed_refusal(case, method):
         if case == listed and method in methods:
             return pytest.raises(gossip.Incompatible, match=refusal)
     return contextlib.nullcontext()
-
-
-def is_listed(case, method):
-    return any(case == listed and method in methods for listed, methods, _, _ in EXCEPTIONS)
 
 
 def run_plainly(method, **options):
@@ -372,9 +372,6 @@ def test_wrapped_loop_equals_the_simulation(stops, method):
     with expect_listed_refusal("wrap", method):
         found = wrap(method, stops=stops)
         expected = simulate_once(method)[-1]
-        if is_listed("statistics under wrap", method):
-            with pytest.raises(AssertionError):  # or this exception is no longer needed
-                assert_close(found.pop("statistics"), expected.statistics)
         assert_close(found, {name: getattr(expected, name) for name in found})
 
 

@@ -83,6 +83,7 @@ class Batch:
         self.x = x.clone()
         self.is_read = False
         self.has_gradient = False
+        self.statistics = None  # from before a gradient that one at `s.x` may replace
 
 
 class Step:
@@ -143,7 +144,15 @@ class Step:
     def grad(self, x, *, full=False, samples=None, where=True):
         if not where:
             return torch.zeros_like(x)
-        is_aside = full or samples is not None or self._batch.has_gradient
+        batch = self._batch
+        is_aside = full or samples is not None
+        if not is_aside and x is self._worker.s.x and batch.statistics is not None:
+            self._worker.model.load_state_dict(batch.statistics, strict=False)
+            batch.statistics = None
+        elif batch.has_gradient:
+            is_aside = True
+        elif not is_aside and x is not self._worker.s.x:
+            batch.statistics = copy.deepcopy(dict(self._worker.model.named_buffers()))
         g, _ = self._evaluate(x, full, samples) if is_aside else self._train(x)
         if self._meeting.method.uses_optimizer:
             return g
@@ -153,7 +162,7 @@ class Step:
         return self._evaluate(x, full, samples)[1] if where else x.new_zeros(())
 
     def call(self, function, /, *args, **options):
-        return function(*args, **options)
+        return function(*copy.deepcopy(args), **options)
 
     def step(self, x, g, *, where=None):
         if where is not None and not where:
@@ -221,6 +230,7 @@ class Step:
     def _end(self):
         if self._batch.is_read and not self._batch.has_gradient:
             self._train(self._batch.x)
+        self._batch.statistics = None
 
     def _make_round_key(self, shared):
         self._draws += 1
@@ -239,7 +249,7 @@ class Round(Step):
         super().__init__(*arguments)
         self._compressed = []  # pairs of a result of `compress` and its bits
 
-    def mix(self, v, /, *others, to=None):
+    def mix(self, v, /, *others, to=None, partial=False):
         values = [each if each.is_floating_point() else each.to(self._dtype) for each in (v, *others)]
         sends = to is None or bool(to)
         received = self._send({j: values for j in self._meeting.targets[self._i] if sends})
@@ -256,7 +266,8 @@ class Round(Step):
         return self._fill_slots(self._send({j: [v] for j in self._choose(to)}), v, to)
 
     def exchange(self, v, *, to=None):
-        letters = {j: [v[self._slots.index(j)]] for j in self._choose(to)}
+        rows = [next((result for result, _ in self._compressed if torch.equal(result, row)), row) for row in v]
+        letters = {j: [rows[self._slots.index(j)]] for j in self._choose(to)}
         return self._fill_slots(self._send(letters), v.new_zeros(v.shape[1:]), to)
 
     def average(self, v):

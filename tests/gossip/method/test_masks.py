@@ -329,7 +329,7 @@ def test_heard_is_0_for_lost_messages_and_failed_workers():
 
 
 SENDS = {
-    "mix": lambda s, run, to: run.mix(s.x, to=to),
+    "mix": lambda s, run, to: run.mix(s.x, to=to, partial=True),
     "neighbours": lambda s, run, to: run.weights @ run.neighbours(s.x, to=to)[0],
     "slots": lambda s, run, to: run.weights @ run.neighbours(s.x, to=to & (run.edges > 0))[0],
     "exchange": lambda s, run, to: run.weights @ run.exchange(run.edges[:, None] * s.x, to=to)[0],
@@ -396,7 +396,7 @@ class Rarely(gossip.Method):
     def round(self, s, run):
         s.x = run.mix(s.x - run.lr * run.grad(s.x))
         if run.k % 20 == 19:
-            s.x = s.x + run.mix(s.x, to=run.i == 0) / 10
+            s.x = s.x + run.mix(s.x, to=run.i == 0, partial=True) / 10
 
 
 @pytest.mark.integration
@@ -459,27 +459,29 @@ def said(update, x0=X0):
     return texts
 
 
-def add_own_term_in_place(x, run, awake):
-    mixed = run.mix(x, to=awake)
-    mixed += ~awake * x
-    return mixed
-
-
-def test_partial_sum_that_replaces_the_models_gets_one_warning():
-    [text] = said(lambda x, run, awake: run.mix(x - run.lr * run.grad(x), to=awake))
-    assert "the models shrink" in text
-    assert said(lambda x, run, awake: run.mix(x, 1.0, to=awake)[0]) == [text]
+@pytest.mark.parametrize(
+    "update",
+    [
+        lambda x, run, awake: run.mix(x, to=awake) - run.lr * run.grad(x),
+        lambda x, run, awake: run.mix(x - run.lr * run.grad(x), to=awake),
+        lambda x, run, awake: run.mix(x, 1.0, to=awake)[0],
+        lambda x, run, awake: sum(run.mix(run.grad(x), x, to=awake)),
+    ],
+)
+def test_partial_sum_of_the_models_is_refused(update):
+    with pytest.raises(TypeError, match=r"the models shrink.*partial=True"):
+        said(update)
 
 
 @pytest.mark.parametrize(
     "update",
     [
-        lambda x, run, awake: run.mix(x, to=awake) + ~awake * x,
+        lambda x, run, awake: run.mix(x, to=awake, partial=True) + ~awake * x,
         lambda x, run, awake: x + run.mix(run.grad(x), to=awake),
         lambda x, run, awake: x - run.lr * run.mix(run.grad(x), to=False),
-        lambda x, run, awake: run.mix(awake * (x + 1), to=awake),
-        lambda x, run, awake: run.mix(x + 1, to=True),
-        add_own_term_in_place,
+        lambda x, run, awake: run.mix(awake * (x + 1), to=awake, partial=True),
+        lambda x, run, awake: run.mix(x, to=True),
+        lambda x, run, awake: torch.div(*run.mix(x, 1.0, to=awake)),
     ],
 )
 @pytest.mark.parametrize("x0", [X0, 0 * X0], ids=["random", "zero"])
