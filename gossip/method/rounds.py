@@ -358,6 +358,7 @@ class Round(Step):
         )
 
     def _finish(self) -> None:
+        super()._finish()
         name = self._name
         if any(map(self._workers.is_model, self._unconfirmed)):
             raise self._blame_partial_sum("stores run.mix(…, to=…) in s.x")

@@ -69,6 +69,7 @@ class Step(AttributeHints):
     _read_at: Tensor | None = (
         None  # the models when the step first read its data in another way than by a plain gradient
     )
+    _has_left_out = False  # whether `where` has kept a worker from the step's batch
     _call: Call | None = None  # while its function runs
     _moves_optimizer = True  # False while `start` only shows the shapes of its variables
     _has_asked = False  # for more than the worker's number and slots, which a dry `start` also knows
@@ -445,6 +446,7 @@ class Step(AttributeHints):
         if request.reads_data and not self._is_placeholder:
             values = evaluate_data(self._get_data("full=True" if request.full else "samples="), request)
         else:
+            self._has_left_out |= not all(request.where)
             values = evaluate_batch(self._batch.grad, request, self._state.x)
         if request.is_gradient and values is not None:
             values = self._add_decay(values, chosen.x)
@@ -530,7 +532,10 @@ class Step(AttributeHints):
         return distribution(upload(self._make_keys(shared), v.device), v.shape[1:].numel(), dtype).view(v.shape)
 
     def _finish(self) -> None:
-        """Warn of what the formulas have done."""
+        """Warn of what the formulas have done, or refuse it."""
+        grad = self._batch.grad
+        if self._has_left_out and getattr(grad, "needs_pass", False):  # A worker has not read its data at all.
+            grad.data.check_left_out()
 
     def _warn(self, text: str) -> None:
         warn_once(log, text, about=self._usage)

@@ -56,6 +56,14 @@ class WorkerData:
         return count_own_samples(self.task)
 
     @cached_property
+    def is_cyclic(self) -> bool:
+        """Whether the batches take turns in a fixed order, so that a worker must leave out none."""
+        task = _without_accumulation(self.task)
+        if getattr(task, "sampling", None) != "cyclic":
+            return False
+        return self.counts is None or bool((self.counts > self.task.batch_size).any())
+
+    @cached_property
     def full(self) -> Any:
         """A task whose gradients are those on all data."""
         if self.draws_samples:
@@ -209,6 +217,15 @@ class StepData:
         if losses is None:
             raise Incompatible(f"{data.name} calls run.loss, but the Problem has no loss.")
         return losses.to(x, copy=True)
+
+    def check_left_out(self) -> None:
+        """Raise `Incompatible` if a worker may not leave out this step's batch."""
+        if self._data.is_cyclic:
+            raise Incompatible(
+                f"{self._data.name} leaves out a worker's batch by where=, but sampling=cyclic moves on in every step, so that "
+                "worker may never see some of its samples. Use sampling=reshuffle, or keep each worker's position in s, and "
+                "pass it as samples=."
+            )
 
     def count_batches(self, rows: list[int], samples: Tensor | None) -> Tensor:
         """Return what `evaluate` costs each of these rows (k,), in batches."""

@@ -2,6 +2,7 @@
 
 import logging
 import math
+from collections import namedtuple
 from functools import partial
 
 import pytest
@@ -22,6 +23,7 @@ from tests.support.wrapped_threads import wrapped_in_threads
 
 X = torch.randn(50, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
+TurnsState = namedtuple("TurnsState", "x opt turn")
 SECOND = gossip.Cost(gossip.work.Constant(1.0))
 SKEWED = partial(dirichlet, alpha=3.0)
 
@@ -264,3 +266,48 @@ def test_compiled_run_takes_ordinary_rounds_with_their_seconds(method, caplog):
     ordinary = train()
     assert torch.equal(compiled.x, ordinary.x)
     assert compiled.seconds == ordinary.seconds
+
+
+# -- workers that take turns, and cyclic batches -------------------------------------------------------------------------
+
+
+def visit(algorithm, batch=1):
+    """Return the pairs of a worker and a sample that 4 workers use in 16 rounds."""
+    used = set()
+
+    def gradient(x, i, j):
+        used.update((int(i), int(k)) for k in j)
+        return x.expand(len(j), 1)
+
+    problem = gossip.Problem(None, 4, torch.ones(1), gradient=gradient, samples=4, batch=batch, sampling="cyclic")
+    list(gossip.simulate(problem, algorithm, graphs.path(4), 16))
+    return used
+
+
+def test_cyclic_sampling_is_refused_only_if_where_leaves_out_a_whole_step():
+    def take_turns(self, s, run):
+        s.x = run.mix(s.x - run.lr * run.grad(s.x, where=run.i == run.k % run.n))
+
+    def skip_empty_slots(self, s, run):
+        cross = sum(run.grad(x, where=e > 0) for x, e in zip(run.neighbours(s.x), run.edges))
+        s.x = run.mix(s.x - run.lr * cross)
+
+    with pytest.raises(gossip.Incompatible, match="sampling=cyclic.*sampling=reshuffle"):
+        visit(make(take_turns)())
+    assert len(visit(make(take_turns)(), batch=4)) == len(visit(make(skip_empty_slots)())) == 16
+
+
+def test_an_algorithm_whose_workers_take_turns_visits_all_cyclic_batches():
+    class Turns(gossip.DPSGD):
+        def init(self, x, net):
+            state = super().init(x, net)
+            return TurnsState(*state, torch.arange(len(x)) == 0)
+
+        def select_active_rows(self, state):
+            return state.turn
+
+        def communicate(self, state, net):
+            state.turn.copy_(state.turn.roll(1))
+            return state
+
+    assert len(visit(Turns())) == 16
