@@ -90,6 +90,11 @@ COMPRESSED = [  # in the fitted settings only
     Configuration("DiLoCo, 4 bits", "", 8),
     *(Configuration("corrected CHOCO, 3 bits", graph) for graph in ("ring", "exponential")),
 ]
+REPEATED = {  # with each of `SEEDS`
+    "D-PSGD, ring of 8": (FITTED[0], Configuration("D-PSGD", "ring")),
+    "DiLoCo, 4 workers, 16 local steps, overlap": (OTHER_SIZES[1], Configuration("DiLoCo, 8 bits", "", 16, True)),
+}
+SEEDS = range(7)
 
 
 def runs(setting: Setting) -> list[Configuration]:
@@ -182,6 +187,10 @@ def main() -> None:
         print(f"| {name} |", " | ".join(cells), "|", flush=True)
     for title, summary in (("median error", median), ("largest error", max)):
         print(f"| {title} |", " | ".join(f"× {math.exp(summary(map(abs, errors([s])))):.2f}" for s in settings), "|")
+    print("\nThe same for the seeds", *SEEDS)
+    for name, (setting, run) in REPEATED.items():
+        seeded = [setting._replace(seed=seed) for seed in SEEDS]
+        print(f"{name}:", ", ".join(f"{measured(s, run):.2f} / {predicted(s, run):.1f}" for s in seeded), flush=True)
     fit = least_squares(lambda x: errors(FITTED, Law(*x)), LAW, bounds=(0, np.inf), loss="soft_l1", f_scale=0.2)
     print(f"\nThe first {len(FITTED)} columns are fitted best by {Law(*(float(f'{x:.2g}') for x in fit.x))}.")
 

@@ -33,10 +33,11 @@ from experiments.studies.benchmark.running import list_shared_options
 from experiments.studies.published import beer, choco
 from experiments.studies.published.claim import checked
 from tests.results import founding
-from tests.results.tables import printed_row
+from tests.results.tables import printed_cells, printed_row
 from tests.results.training import last_row
 
 BEER_SECTION = "Training results of the BEER paper"
+PLANNER_SECTION = "Accuracy of the planner"
 AVERAGE, MEAN = "eval/average/accuracy", "eval/mean/accuracy"
 # Another processor adds in another order, and training in float32 amplifies that.
 EXACT = {"rel": 0.01}
@@ -137,10 +138,12 @@ def on_graph(graph):
     }
 
 
-def slowdown(setting, run):
-    tolerance = {"abs": 2.0} if run.local_steps == 16 else {"rel": 0.05}  # the former is chaotic, as the page says
+def slowdown(label, seed):
+    setting, run = planning_slowdown.REPEATED["D-PSGD, ring of 8"]
+    setting = setting._replace(seed=seed)
+    spread = float(printed_cells("planning", PLANNER_SECTION, label)["measured"].partition("±")[2])
     return {
-        "measured": (planning_slowdown.measured(setting, run), tolerance),
+        "measured": (planning_slowdown.measured(setting, run), {"abs": spread}),
         "predicted": (planning_slowdown.predicted(setting, run), {"abs": 0.1}),
     }
 
@@ -156,16 +159,8 @@ def of_fashion():
                 yield row(partial(with_compressors, case, ["signs in blocks"]), quick=True)
     for graph in topologies.GRAPHS:
         yield Row("compressors", "Graphs", graph, partial(on_graph, graph), graph == "ring", "fashion")
-    study = planning_slowdown
-    cases = {
-        "D-PSGD, ring of 8": (study.FITTED[0], study.Configuration("D-PSGD", "ring")),
-        "DiLoCo, 4 workers, 16 local steps, overlap": (
-            study.OTHER_SIZES[1],
-            study.Configuration("DiLoCo, 8 bits", "", 16, True),
-        ),
-    }
-    for label, case in cases.items():
-        yield Row("planning", "Accuracy of the planner", label, partial(slowdown, *case), True, "fashion")
+    for label, seed in (("the fastest", 0), ("the slowest", 4)):
+        yield Row("planning", PLANNER_SECTION, label, partial(slowdown, label, seed), True, "fashion")
 
 
 # -- benchmark.md ------------------------------------------------------------------------------------------------------

@@ -22,9 +22,14 @@ def tables(page):
     return found
 
 
-def printed_row(page, section, label):
-    """{column: the first number in its cell}; NaN where there is none, as for a run that diverged."""
+def printed_cells(page, section, label):
     head, *rows = tables(page)[section]
     (cells,) = (cells for cells in rows if cells[0] == label)
-    numbers = (re.search(r"-?\d+\.?\d*(e-?\d+)?", cell.replace("−", "-")) for cell in cells[1:])
-    return {column: float(number[0]) if number else math.nan for column, number in zip(head[1:], numbers)}
+    return dict(zip(head[1:], cells[1:]))
+
+
+def printed_row(page, section, label):
+    """{column: the first number in its cell}; NaN where there is none, as for a run that diverged."""
+    cells = printed_cells(page, section, label)
+    numbers = {column: re.search(r"-?\d+\.?\d*(e-?\d+)?", cell.replace("−", "-")) for column, cell in cells.items()}
+    return {column: float(number[0]) if number else math.nan for column, number in numbers.items()}
