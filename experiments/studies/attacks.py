@@ -32,6 +32,7 @@ ROUNDS = 100
 TOLERANCE = (
     3.0  # a rule has failed if its accuracy is more than this many points below that of gossip without attackers
 )
+COLLAPSED = 50.0  # below this accuracy, rounding errors can move the result by 15 points
 SGD = partial(torch.optim.SGD, lr=0.4)
 ATTACKS = {  # each is called with the ids of the attackers
     "nobody": None,
@@ -106,6 +107,8 @@ def table(topology: graphs.Topology, rows: Mapping[str, gossip.Algorithm], attac
             texts.append(f"{value:.1f}")
         elif math.isnan(value):
             texts.append("**diverged**")
+        elif value < COLLAPSED:
+            texts.append(f"**below {COLLAPSED:g}**")
         else:
             texts.append(f"**{value:.1f}**")
     lines = [f"| rule | {' | '.join(ATTACKS)} |", "|---" + "|---:" * len(ATTACKS) + "|"]

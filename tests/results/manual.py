@@ -81,7 +81,10 @@ def under_attack(graph, rule, names):
     for name in names:
         attack = attacks.ATTACKS[name] and attacks.ATTACKS[name](attackers)
         value = attacks.accuracy(f"{graph}, {rule}, {name}", algorithm, topology, attack)
-        found[name.replace("nobody", "no attack")] = value, {"abs": 1.0 if value > 85 else 5.0, "nan_ok": True}
+        tolerance = {"abs": 1.0 if value > 85 else 5.0, "nan_ok": True}
+        if value < attacks.COLLAPSED:  # the page gives only this bound
+            value, tolerance = attacks.COLLAPSED, {"abs": 0}
+        found[name.replace("nobody", "no attack")] = value, tolerance
     return found
 
 
