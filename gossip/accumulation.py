@@ -54,8 +54,7 @@ def with_label_smoothing(task: Any, smoothing: float) -> Any:
     if not hasattr(task, "oracle"):
         return Smoothed(task, smoothing)
     task = copy.copy(task)
-    task.oracle = copy.copy(task.oracle)
-    task.oracle.smooth_labels(smoothing)
+    task.oracle = task.oracle.with_settings(label_smoothing=smoothing)
     return task
 
 

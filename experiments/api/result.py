@@ -29,9 +29,9 @@ from experiments.record.reporting.setup import format_setup
 from experiments.runners.trainer import MODEL_WORKERS
 from gossip import Layout, devices
 from gossip.oracle.audit.isolation import list_reachable, restoring_globals
-from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import WorkerBuffers, buffers_of, portable
 from gossip.oracle.calls import mapped
+from gossip.oracle.prediction.average_model import average_buffers
 from gossip.oracle.replica import Buffers, assign, copied
 from gossip.state.contributors import Contributors
 from graphs.hints import AttributeHints

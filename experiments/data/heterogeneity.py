@@ -16,9 +16,9 @@ from experiments.data.supervised.evaluation import activations
 from experiments.data.supervised.own_loss import Tracer
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.quadratic import Quadratic
+from gossip.oracle.accumulation.parts import Rule
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.criteria import Observer
-from gossip.oracle.parts import Rule
 
 BATCH = 2048  # the maximum number of samples per gradient
 ACTIVATIONS = 2**26  # the maximum number of activations per gradient, unless a training batch has more

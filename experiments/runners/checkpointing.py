@@ -17,9 +17,9 @@ from experiments.runners.setup import Setup
 from gossip.checkpoint.description import describe_model
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.schema import explain_load_errors
-from gossip.oracle.average_model import EstimatesStatistics, average_buffers
 from gossip.oracle.buffers import WorkerBuffers, buffers_of, portable
 from gossip.oracle.gradients import Oracle
+from gossip.oracle.prediction.average_model import EstimatesStatistics, average_buffers
 from gossip.oracle.replica import copied
 from gossip.state.layout import Layout
 
@@ -95,18 +95,23 @@ def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
         "attackers": attackers,
         "personalized": setup.algorithm.personalizes,
     }
-    if config.get("compile") and supports(setup.task, HasOracle):
-        fields |= setup.task.oracle._capture_compilation()
+    if supports(setup.task, HasOracle):
+        paths = setup.task.oracle.paths
+        fields["gradient_paths"] = paths.capture_verdicts()
+        if config.get("compile"):
+            fields["compiled"] = paths.compiler.is_compiled
     return fields | saved_stages(setup.task) | library_fields
 
 
 def keep_gradient_path(oracle: Oracle, config: RunConfig, saved: Mapping[str, Any]) -> None:
-    """Let a resumed run compile its gradients if and only if the saved run did, unless the option `compile` has changed."""
-    if (saved.get("run") or {}).get("compile") != config["compile"]:
+    """Let a resumed run take the paths that the saved run took, compiled or not, unless the option `compile` has changed."""
+    if ((saved.get("run") or {}).get("compile") or False) != config["compile"]:
         return
+    if "gradient_paths" in saved:
+        oracle.paths.restore_verdicts(saved["gradient_paths"])
     if "compiled" in saved:
         log.info("gradients are %scompiled, as in the resumed run", "" if saved["compiled"] else "not ")
-    oracle._restore_compilation(saved)
+        oracle.paths.compiler.follow(bool(saved["compiled"]))
 
 
 def _describe_layout(task: Task) -> dict[str, Any]:

@@ -75,7 +75,8 @@ Version 20 names the classes in `run` by the modules of 0.21.0. It added `optimi
 that its optimizer was built with. A run has `python`, the version on which the hashes in `run` depend. Among the extras, a
 `frozendict` is a tagged tuple. Some random schedules draw other rounds of the same law, so `schedule` digests those.
 
-Version 21 changed only the records beside the checkpoints.
+Version 21 added `gradient_paths` to the command's runs with a model: the faster paths that the first process has `checked`
+against the loop, and those that it has `dropped`, with the reasons. Without it, a resumed run checks its path anew.
 
 The note of `rotation.py` has its own version. Version 2 added that field and `inode`, which is unknown in version 1.
 """
@@ -107,6 +108,11 @@ def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
         new["trace"] = table["trace"] | {"_since": [math.inf] * len(table["trace"]["steps"])}
     if "steps" in new.get("trace", ()):
         new["trace"] = {"_answered": [0.0] * len(new["trace"]["steps"])} | new["trace"]
+    if table["version"] < 10 and (table.get("run") or {}).get("compile"):
+        new["gradient_paths"] = {
+            "checked": [],
+            "dropped": {"compiled loop": "the resumed run did not compile this model"},
+        }
     if table["version"] == 2 and "workers" in table:
         new["workers"] = map_tensors(_restore_axes, table["workers"])
     return new

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossip.oracle.buffer_rows import BufferRows
 from gossip.oracle.calls import mapped
 from gossip.oracle.replica import Buffers, Replica, Slots
 from gossip.state.batchnorm import training_norms
@@ -26,11 +27,11 @@ from gossip.state.contributors import Contributors
 class WorkerBuffers:
     """Stores the buffers of every simulated worker.
 
-    `buffers[worker]` is a dict of the buffers that this worker's forward passes have written. Constant buffers are stored once.
+    `buffers[worker]` is a dict of the buffers that this worker's forward passes have written. Later steps do not change
+    it. Constant buffers are stored once, and the running statistics of all workers lie in a `BufferRows`, at fixed addresses.
 
     Attributes:
         statistics: the initial running statistics of the normalisation layers. Every worker starts with them.
-        held: the buffers of the workers that have taken a step in this process.
         pools: whether the average model gets the workers' pooled running statistics instead of newly estimated ones.
         of_average: the buffers with which the command last evaluated the average model.
         sample_weights: the weight of each worker's data in the run's objective, indexed by id; None for equal weights.
@@ -55,17 +56,23 @@ class WorkerBuffers:
         norms = [m for m in model.modules() if isinstance(m, nn.modules.batchnorm._NormBase) and m.training]
         tracked = {id(b) for norm in norms for b in norm.buffers(recurse=False)}
         self.statistics: Buffers = {name: b for name, b in model.named_buffers() if id(b) in tracked}
-        self.held: dict[int, Buffers] = {}
+        self._rows = BufferRows.start(self.statistics, 0)  # row i is worker i's; it grows to the highest id
+        self._stepped: set[int] = set()
         self.pools = False
         self.of_average: Buffers = {}
         self.has_batchnorm = bool(training_norms(model))
 
     def __getitem__(self, worker: int) -> Buffers:
-        return self.held.get(int(worker), self.statistics)
+        return self._rows.get(int(worker)) if int(worker) in self._stepped else self.statistics
 
     def __bool__(self) -> bool:
         """Return whether the model has any buffers."""
-        return bool(self._initial or self.held)
+        return bool(self._initial or self._stepped)
+
+    @property
+    def workers(self) -> list[int]:
+        """The workers that have buffers of their own in this process, in order."""
+        return sorted(self._stepped)
 
     def of(self, workers: Iterable[int] | Tensor) -> list[Buffers]:
         """Return the buffers of each of the given workers."""
@@ -74,41 +81,77 @@ class WorkerBuffers:
     def update(self, workers: Iterable[int] | Tensor, buffers: Iterable[Buffers]) -> None:
         """Replace the buffers of the given workers."""
         for worker, worker_buffers in zip(_worker_ids(workers), buffers, strict=True):
+            self._make_room(worker + 1)
+            self._rows.set(worker, worker_buffers)
             if worker_buffers:
-                self.held[worker] = worker_buffers
+                self._stepped.add(worker)
             else:
-                self.held.pop(worker, None)
+                self._stepped.discard(worker)
+
+    def copy_rows(self, workers: Sequence[int] | Tensor) -> BufferRows:
+        """Return copies of the given workers' buffers, for a step to update."""
+        if not (self.statistics or self._stepped):
+            return BufferRows(self.statistics, [], [], {})
+        ids = list(_worker_ids(workers))
+        self._make_room(max(ids) + 1)
+        return self._rows.copy(ids)
+
+    def commit(self, workers: Sequence[int] | Tensor, rows: BufferRows) -> None:
+        """Give the workers the result of `copy_rows`, once their step has succeeded."""
+        if self.statistics or self._stepped or rows.others:
+            ids = list(_worker_ids(workers))
+            self._rows.paste(ids, rows)
+            self._stepped = self._stepped.union(ids) if self.statistics else set(self._rows.others)
+
+    def _make_room(self, count: int) -> None:
+        if self.statistics and count > (held := len(self._rows.flat[0])):
+            rows = BufferRows.start(self.statistics, max(count, 2 * held))
+            rows.paste(range(held), self._rows)
+            self._rows = rows
+
+    def snapshot(self) -> tuple[list[int], BufferRows]:
+        """Return a copy of all workers' buffers, for `restore`."""
+        return self.workers, self._rows.copy(self.workers)
+
+    def restore(self, snapshot: tuple[list[int], BufferRows]) -> None:
+        """Undo all updates since a `snapshot`."""
+        workers, rows = snapshot
+        self._reset_rows(self._stepped.difference(workers))
+        self._rows.paste(workers, rows)
+        self._stepped = set(workers)
+
+    def _reset_rows(self, workers: set[int]) -> None:
+        if workers:
+            self._rows.paste(sorted(workers), BufferRows.start(self.statistics, len(workers)))
+            self._stepped = self._stepped - workers
 
     def reset(self) -> None:
         """Reset every worker to the model's initial buffers."""
-        self.held = {}
+        self._reset_rows(self._stepped)
         self.trainers = None
         self.model_workers = None
 
     @contextlib.contextmanager
     def by_row(self, each: Sequence[Buffers]) -> Iterator[None]:
         """Temporarily give worker i the buffers `each[i]`, for an evaluation. Writes inside the context are discarded."""
-        before = self.held
-        self.held = dict(enumerate(each))
-        try:
+        with self.unchanged():
+            self._reset_rows(self._stepped)
+            self.update(range(len(each)), each)
             yield
-        finally:
-            self.held = before
 
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
         """Discard all updates of the workers' buffers that happen inside the context."""
-        before = self.held
-        self.held = dict(self.held)
+        before = self.snapshot()
         try:
             yield
         finally:
-            self.held = before
+            self.restore(before)
 
     def for_rows(self, rows: int) -> list[Buffers]:
         """Return buffers for `rows` models: the workers' own if there is one model per worker, otherwise their average."""
-        if rows == len(self.held):
-            return self.of(sorted(self.held))
+        if rows == len(self._stepped):
+            return self.of(self.workers)
         return [self.average()] * rows
 
     def load(self, workers: Iterable[int] | Tensor, saved: Sequence[Buffers]) -> None:
@@ -157,10 +200,10 @@ class WorkerBuffers:
         Running variances are pooled: mean(var + mean²) − mean(mean)². Buffers that cannot be mixed are the first worker's.
 
         Args:
-            each: the workers' buffers, with equal weights. The default is those in `held`, with the weights of `weigh`.
+            each: the workers' buffers, with equal weights. The default is those of `workers`, with the weights of `weigh`.
         """
         if each is None:
-            return self.pool(self.of(sorted(self.held)), self.weigh(sorted(self.held)))
+            return self.pool(self.of(self.workers), self.weigh(self.workers))
         return self._average(each, None)
 
     def pool(self, each: Sequence[Buffers], weights: Sequence[float]) -> Buffers:
@@ -204,8 +247,9 @@ class WorkerBuffers:
         if not self.statistics:
             return
         for worker in workers.tolist():
-            with self._replica.holding(self[worker]) as self.held[worker]:
+            with self._replica.holding(self[worker]) as renewed:
                 reset_nonfinite_statistics(self._replica.module)
+            self.update([worker], [renewed])
 
     @cached_property
     def _replica(self) -> Replica:

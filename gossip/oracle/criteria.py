@@ -14,7 +14,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from gossip.oracle.calls import Loss, scalar_loss, take
-from gossip.oracle.dense import BLANK
+from gossip.oracle.losses import BLANK
 
 CATEGORICAL = functional.cross_entropy, functional.nll_loss
 THRESHOLDS = {functional.binary_cross_entropy_with_logits: 0.0, functional.binary_cross_entropy: 0.5}

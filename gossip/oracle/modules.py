@@ -1,23 +1,31 @@
 """Checks and patches for modules that behave differently when many workers are computed at once."""
 
 from functools import partial
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossip.oracle._pooling import is_square
+
+def is_modified(module: nn.Module) -> bool:
+    """Return whether a module has hooks, such as weight norm, or a `forward` that was replaced on the instance."""
+    changes = "forward", "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
+    return any(map(vars(module).get, changes))
 
 
-def refuse_statistics(model: nn.Module) -> None:
-    """Raise `ValueError` if a layer, such as BatchNorm, updates running statistics, which per-example clipping cannot support."""
-    for name, module in model.named_modules():
-        tracks = getattr(module, "track_running_stats", False) and getattr(module, "running_mean", None) is not None
-        if tracks and module.training:
-            raise ValueError(
-                f"Module {name!r} ({type(module).__name__}) keeps running statistics of unclipped examples, which per-example "
-                "clipping does not support. Use nn.GroupNorm, or track_running_stats=False. To train with the "
-                "statistics of a pretrained model, call model.train(), then eval() on each such module."
-            )
+def has_global_hooks() -> bool:
+    """Return whether a hook watches the forward passes of all modules."""
+    return any(getattr(nn.modules.module, f"_global_forward{when}_hooks", True) for when in ("", "_pre"))
+
+
+def is_square(size: Any, side: int) -> bool:
+    """Return whether a layer's size argument is `side` along both axes. It may be a NumPy integer, which `==` would broadcast."""
+    if type(size) is int:  # the usual forms skip NumPy, which is slow
+        return size == side
+    if type(size) is tuple and all(type(length) is int for length in size):
+        return size == (side, side)
+    return np.array_equal(size, side) or np.array_equal(size, (side, side))
 
 
 def refuse_synchronised(model: nn.Module) -> None:

@@ -14,10 +14,9 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from gossip.oracle.calls import Loss, scalar_loss, tensors
+from gossip.oracle.calls import Loss, count_samples, scalar_loss, tensors
 from gossip.oracle.criteria import CATEGORICAL, OBSERVED, THRESHOLDS
-from gossip.oracle.dense import BLANK
-from gossip.oracle.parts import count_samples
+from gossip.oracle.losses import BLANK
 from graphs.numbers import NUMBER
 
 MEANS = torch.mean, Tensor.mean

@@ -10,11 +10,11 @@ from torch.func import functional_call
 
 from gossip.accumulation import _differentiate_samples, _with_full_gradients, _without_accumulation, batches_per_step
 from gossip.devices import CPU
-from gossip.oracle.attention import restrict_attention
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.calls import Batch, arguments, cloned, logits, mapped, signature, tensors
 from gossip.oracle.modes import has_custom_switch
-from gossip.oracle.paths import explain_attention_mask
+from gossip.oracle.paths.attention import restrict_attention
+from gossip.oracle.paths.batched import explain_attention_mask
 from gossip.oracle.replica import Buffers, Replica
 from gossip.run._gradient_count import GradientCount
 from gossip.step_samples import count_own_samples

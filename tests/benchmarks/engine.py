@@ -13,8 +13,6 @@ from torch.nn.functional import cross_entropy
 import gossip
 import graphs
 from experiments.data.models import cnn
-from gossip.oracle.objective import Objective
-from gossip.oracle.vectorised import Vectorised
 from gossip.state.layout import Layout
 
 from .harness import Row, at_least, at_most, in_a_process, side_by_side
@@ -132,11 +130,11 @@ def vmap_grad(n: int) -> tuple[Callable[[], object], Callable[[], object]]:
 def convolutions(n: int) -> tuple[Callable[[], object], Callable[[], object]]:
     """Gradients of a CNN with GroupNorm on images of 28×28: our oracle, and the same forced under vmap."""
     model = cnn(784, 10)
-    oracle, together = gossip.Oracle(model, cross_entropy), Vectorised(model, gossip.Layout.of(model))
+    oracle, together = gossip.Oracle(model, cross_entropy), gossip.Oracle(model, cross_entropy)
+    together.paths.batched.find_obstacle = lambda step: None
     x = oracle.layout.flatten(model).expand(n, -1).clone()
     batch = torch.rand(n, BATCH, 784), torch.randint(10, (n, BATCH))
-    objective = Objective(cross_entropy)
-    return lambda: oracle(x, *batch), lambda: together.gradients(objective, x, batch, None, (), torch.empty_like(x))
+    return lambda: oracle(x, *batch), lambda: together(x, *batch)
 
 
 def threaded(n: int, threads: int) -> Callable[[], object]:

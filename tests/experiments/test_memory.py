@@ -9,7 +9,7 @@ from experiments.data.supervised.task import Supervised
 from experiments.jobs import job
 from experiments.record import metrics
 from experiments.runners import building
-from gossip.oracle import gradients, looped
+from gossip.oracle.paths import batched, profile
 from gossip.state import blocks
 from tests.support.allocations import Allocations
 from tests.support.configs import config
@@ -24,9 +24,9 @@ def make_model():
 
 @pytest.fixture
 def model_is_large(monkeypatch):
-    for module, name in ((metrics, "COLUMNS"), (looped, "STREAMED"), (blocks, "BLOCK")):
+    for module, name in ((metrics, "COLUMNS"), (profile, "STREAMED"), (blocks, "BLOCK")):
         monkeypatch.setattr(module, name, 1 << 14)
-    monkeypatch.setattr(gradients, "LARGE", 0)
+    monkeypatch.setattr(batched, "LARGE", 0)
 
 
 def count_copies(folder, *options):

@@ -11,7 +11,6 @@ import graphs
 from gossip import rng
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.faults import Kill
-from gossip.oracle import inference
 
 STRAGGLER = gossip.work.Slow(gossip.work.Constant(0.01), 10.0, [0])
 SGD = partial(torch.optim.SGD, lr=0.1)
@@ -158,11 +157,3 @@ def test_gather_in_one_process_returns_a_copy():
     gathered = net.gather(values)
     values.zero_()
     assert gathered.view(-1).tolist() == [0, 3, 1, 4, 2, 5]
-
-
-def test_evaluation_calls_outputs_that_a_script_has_replaced(monkeypatch):
-    oracle = gossip.Oracle(torch.nn.Linear(1, 1), torch.nn.MSELoss())
-    assert not any(inference._is_overridden(oracle, name) for name in ("outputs", "predict"))
-    monkeypatch.setattr(gossip.Oracle, "outputs", lambda *_: 7)
-    with inference.load(oracle, torch.zeros(2), {}, predicts=False) as forward:
-        assert forward(torch.ones(1, 1)) == 7

@@ -136,7 +136,7 @@ def simulate(make, options):
     options = {"mixing": graphs.ring(N), "rounds": ROUNDS, "optimizer": DECAYING} | options
     task = options.pop("task", partial(quadratic, N, 12, sigma=0.1, dtype="float64"))()
     records = list(gossip.simulate(task, make(optimizer=options.pop("optimizer")), **options))
-    return records, dict(task.oracle.buffers.held) if hasattr(task, "oracle") else {}
+    return records, {i: task.oracle.buffers[i] for i in task.oracle.buffers.workers} if hasattr(task, "oracle") else {}
 
 
 def assert_same(ours, theirs):

@@ -14,7 +14,7 @@ from experiments.data.models.factories import attribute, source
 from experiments.data.supervised.losses import Loss
 from experiments.data.supervised.probing import check_no_broadcasting, probe
 from gossip.oracle.criteria import DISTANCES
-from gossip.oracle.dense import squared_error
+from gossip.oracle.losses import squared_error
 from gossip.utils.caveat import Caveat
 
 log = logging.getLogger(__name__)

@@ -21,9 +21,9 @@ from experiments.data.supervised.own_loss import Fit, find_rule
 from experiments.data.supervised.targets import decode_one_hot
 from experiments.data.transforms.custom_transforms import TransformTests
 from gossip import Oracle
+from gossip.oracle.accumulation.parts import Rule
 from gossip.oracle.calls import Batch, tensors
-from gossip.oracle.convolution import is_narrow
-from gossip.oracle.parts import Rule
+from gossip.oracle.prediction.stem import is_narrow
 from gossip.oracle.replica import Buffers
 from gossip.utils.caveat import Caveat
 

@@ -11,8 +11,8 @@ from experiments.data.sampling.batches import BLANK, Batches
 from experiments.data.sampling.sources import Loaded, Source, Stream, Tensors
 from experiments.data.supervised.feeding import Preparation
 from gossip import devices
+from gossip.oracle.accumulation.parts import slices
 from gossip.oracle.calls import Batch, mapped, tensors
-from gossip.oracle.parts import slices
 
 
 @dataclass(slots=True)

@@ -11,14 +11,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossip.oracle import paths
 from gossip.oracle.audit.evidence import TOLERANCE, Trace, explain, measure_distance, name_layer, read_state
 from gossip.oracle.audit.interruptions import time_limit
 from gossip.oracle.audit.isolation import clone, list_reachable, restoring_globals
 from gossip.oracle.calls import Batch, Loss, arguments, logits, mapped, scalar_loss, take, tensors
 from gossip.oracle.gradients import Oracle
 from gossip.oracle.halving import is_out_of_memory
-from gossip.oracle.inference import load
 from gossip.oracle.replica import copied
 from gossip.state.mode import set_mode
 from graphs.origin import is_defined_in
@@ -66,10 +64,9 @@ class Comparison:
     def start_simulation(self, model: nn.Module, loss: Loss, x: Tensor) -> Any:
         oracle = Oracle(model, copy.deepcopy(loss) if isinstance(loss, nn.Module) else loss)
         # Other kernels than those of the plain loop would change a deep network's gradient by more than many faults do.
-        oracle._fallback = paths.ONE_WORKER
-        oracle._dense = None
-        oracle._looped._channels_last = False
-        oracle._ensure_profile(x, self.get_batch(0, 0))
+        oracle.paths.keep_to_loop("the audit compares the loop")
+        oracle.paths.runner.channels_last = False
+        oracle.paths.ensure_profile(x, self.get_batch(0, 0))
         return oracle
 
     def simulate_step(self, simulator: Any, x: Tensor, worker: int, step: int) -> Tensor:
@@ -77,7 +74,7 @@ class Comparison:
         return simulator.each(x[None], [self.get_batch(worker, step)], keys, torch.tensor([worker]))[0][0]
 
     def simulate_test(self, simulator: Any, x: Tensor, worker: int) -> Any:
-        with load(simulator, x, simulator.buffers[worker], predicts=True) as forward:
+        with simulator.predictor.load(x, simulator.buffers[worker], predicts=True) as forward:
             return forward(self.get_batch(0, 0)[0])
 
     def run(self, seconds: float) -> None:

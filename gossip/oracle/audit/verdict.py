@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from gossip.devices import host_as_default
-from gossip.oracle._probing import uncompiled
 from gossip.oracle.audit.comparison import Comparison, Differs
 from gossip.oracle.audit.interruptions import Overdue, passing_on_signals
 from gossip.oracle.audit.isolation import restoring_globals
+from gossip.oracle.probing import uncompiled
 from gossip.utils.once import in_trial
 
 log = logging.getLogger(__name__)

@@ -59,7 +59,7 @@ def test_closed_form_gradient_is_used_only_for_sequential_layers(name):
     inputs, targets = torch.randn(5, 4, 4, 3).double(), torch.randint(3, (5, 4))
     oracle, autograd = Oracle(net, F.cross_entropy), Oracle(net, lambda y, t: F.cross_entropy(y, t))
     g, losses = oracle(x, inputs, targets)
-    assert (oracle._dense is not None) is (name in CHAINS)
+    assert (oracle.paths.dense is not None) is (name in CHAINS)
     expected, values = autograd(x, inputs, targets)
     assert torch.allclose(g, expected, rtol=1e-12, atol=1e-14)
     assert torch.allclose(losses, values, rtol=1e-12)
@@ -73,7 +73,7 @@ def test_tracing_does_not_modify_the_model():
         return net.two(F.relu(net.one(x.flatten(1))))
 
     oracle = Oracle(Net(counts), F.cross_entropy)
-    assert oracle._dense is not None
+    assert oracle.paths.dense is not None
     assert not hasattr(oracle.model, "calls")
 
 
@@ -86,4 +86,4 @@ def test_tracing_does_not_affect_modules_in_other_threads():
             assert type(pool.submit(other, torch.ones(1, 3)).result()) is torch.Tensor
         return net.two(F.relu(net.one(x)))
 
-    assert Oracle(Net(waits), F.cross_entropy)._dense is not None
+    assert Oracle(Net(waits), F.cross_entropy).paths.dense is not None

@@ -1,6 +1,7 @@
 """The compiled loop computes what a plain loop does. Torch's backend "aot_eager" stands in for the C++ compiler."""
 
 import copy
+import itertools
 import logging
 import pickle
 
@@ -14,7 +15,9 @@ import gossip
 import graphs
 from experiments.record import records
 from gossip import Layout, Oracle, checkpoint
-from gossip.oracle import compiled, gradients, paths
+from gossip.oracle.paths import batched, compiled
+from gossip.oracle.paths.compiled_paths import CompiledLoop
+from gossip.oracle.paths.dispatch import Dispatcher
 
 COMPILE = torch.compile
 M, B = 3, 6
@@ -58,7 +61,7 @@ def check_against_plain_loop(model):
             expected = torch.autograd.grad(F.cross_entropy(worker(inputs[i]), targets[i]), [*worker.parameters()])
             torch.testing.assert_close(g[i], nn.utils.parameters_to_vector(expected))
             torch.testing.assert_close(oracle.buffers[i], dict(worker.named_buffers()))
-        assert oracle.gradient_path == paths.COMPILED_LOOP
+        assert oracle.gradient_path == CompiledLoop.label
 
 
 @pytest.mark.parametrize("make", [convolutional, normalised])
@@ -82,7 +85,7 @@ def test_options_of_the_loop_and_a_pickled_copy(options):
     oracle = Oracle(model, compile=True, **options)
     expected = Oracle(model, **options)(*batch)
     torch.testing.assert_close(oracle(*batch), expected)
-    assert oracle.gradient_path == paths.COMPILED_LOOP
+    assert oracle.gradient_path == CompiledLoop.label
     torch.testing.assert_close(pickle.loads(pickle.dumps(oracle))(*batch), expected)
 
 
@@ -106,7 +109,9 @@ def test_other_models_run_uncompiled_with_the_reason(layer, reason):
     oracle, eager = Oracle(model, compile=True), Oracle(model)
     with pytest.warns(UserWarning, match=reason):
         found = oracle(*batch)
-    torch.testing.assert_close((found, oracle.buffers.held), (eager(*batch), eager.buffers.held), rtol=0, atol=0)
+    torch.testing.assert_close(
+        (found, oracle.buffers.of(range(M))), (eager(*batch), eager.buffers.of(range(M))), rtol=0, atol=0
+    )
 
 
 class MiscompiledNorm(nn.BatchNorm2d):
@@ -117,7 +122,7 @@ class MiscompiledNorm(nn.BatchNorm2d):
 
 def test_wrong_buffers_are_noticed():
     model = convolutional(MiscompiledNorm(2, affine=False))
-    with pytest.warns(UserWarning, match="changes the loss or buffers"):
+    with pytest.warns(UserWarning, match="changes the buffers"):
         Oracle(model, compile=True)(*draw(model))
 
 
@@ -147,13 +152,15 @@ def test_compiling_ends_at_the_fourth_shape(graphs_made, caplog):
     oracle, eager = Oracle(model, compile=True), Oracle(model)
     for size in range(2, 7):
         batch = draw(model, size)
-        torch.testing.assert_close((oracle(*batch), oracle.buffers.held), (eager(*batch), eager.buffers.held))
+        torch.testing.assert_close(
+            (oracle(*batch), oracle.buffers.of(range(M))), (eager(*batch), eager.buffers.of(range(M)))
+        )
     assert (len(graphs_made), oracle.gradient_path.name, caplog.text.count("From now on")) == (3, "loop", 1)
 
 
 def set_times(monkeypatch, compiled_seconds):
-    monkeypatch.setattr(gradients, "seconds", lambda step: 100.0)
-    monkeypatch.setattr(compiled, "seconds", lambda step: compiled_seconds)
+    times = itertools.chain([100.0], itertools.repeat(compiled_seconds))  # the uncompiled step is timed first
+    monkeypatch.setattr(compiled, "seconds", lambda step: next(times))
 
 
 @pytest.mark.parametrize(("steps", "seconds", "path"), [(9, 1.0, "compiled"), (9, 200.0, "loop"), (0, 1.0, "loop")])
@@ -165,16 +172,18 @@ def test_auto_keeps_what_is_faster(steps, seconds, path, monkeypatch, graphs_mad
 
 
 def test_auto_times_the_path_of_an_uncompiled_run(monkeypatch):
-    def time_without_vmap(step):
-        monkeypatch.delattr(Oracle, "_vmap_gradients")
-        step()
-        return 100.0
+    times = iter([100.0, 1.0])
 
-    monkeypatch.setattr(gradients, "LARGE", 0)
-    monkeypatch.setattr(gradients, "seconds", time_without_vmap)
+    def time_without_vmap(step):
+        monkeypatch.delattr(batched.Batched, "_compute_block", raising=False)
+        step()
+        return next(times)
+
+    monkeypatch.setattr(batched, "LARGE", 0)
+    monkeypatch.setattr(compiled, "seconds", time_without_vmap)
     oracle = Oracle(normalised(), compile="auto", steps=9)
     oracle(*draw(oracle.model))
-    assert oracle.gradient_path == paths.COMPILED_LOOP
+    assert oracle.gradient_path == CompiledLoop.label
 
 
 def test_simulate_with_own_optimizer_and_compressor():
@@ -189,7 +198,7 @@ def test_simulate_with_own_optimizer_and_compressor():
     x0, *batch = draw(convolutional())
     oracle = Oracle(convolutional(), compile=True)
     torch.testing.assert_close(simulate(oracle), simulate(Oracle(convolutional())))
-    assert oracle.gradient_path == paths.COMPILED_LOOP
+    assert oracle.gradient_path == CompiledLoop.label
 
 
 def train(folder, **options):
@@ -234,7 +243,7 @@ def test_resume_keeps_the_path_whatever_is_faster_now(before, after, path, tmp_p
 @pytest.mark.integration
 def test_checkpoint_before_the_first_gradient_keeps_compile(tmp_path, monkeypatch):
     with monkeypatch.context() as idle:
-        idle.setattr(Oracle, "_batched_gradients", lambda self, x, *_: (0 * x, x.new_ones(len(x))))
+        idle.setattr(Dispatcher, "__call__", lambda self, x, *_: (0 * x, x.new_ones(len(x))))
         first = train(tmp_path, rounds=2, compile=True, checkpoint_every=2)
     assert read_path(train(tmp_path, rounds=4, compile=True, resume=str(first.folder))) == "compiled"
 
@@ -245,7 +254,7 @@ def test_run_of_an_earlier_release_stays_uncompiled(tmp_path, monkeypatch, caplo
     set_times(monkeypatch, 200.0)
     file = train(tmp_path, rounds=2, compile="auto", checkpoint_every=2).folder / "checkpoint.pt"
     table = checkpoint.read(file)
-    del table["compiled"]
+    del table["compiled"], table["gradient_paths"]
     checkpoint.write(file, table | {"version": 9})
     set_times(monkeypatch, 1.0)
     assert read_path(train(tmp_path, rounds=4, compile="auto", resume=str(file.parent))) == "loop"

@@ -15,9 +15,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import gossip
 from experiments.data.supervised.evaluation import evaluated
-from gossip.oracle._interception import is_intercepted
 from gossip.oracle.criteria import Observer
-from gossip.oracle.inference import load
+from gossip.oracle.prediction.interception import is_intercepted
 from tests.support.small_cnns import Handmade, Small, sequential
 
 IMAGES = torch.rand(70, 1, 28, 28, generator=torch.Generator().manual_seed(0))
@@ -35,8 +34,8 @@ def assert_close(found, expected):
 
 def evaluate(model, inputs=IMAGES, autocast=None):
     oracle = gossip.Oracle(model)
-    oracle._looped.autocast = autocast
-    with load(oracle, oracle.layout.flatten(model).detach(), {}, predicts=False) as forward:
+    oracle.paths.runner.autocast = autocast
+    with oracle.predictor.load(oracle.layout.flatten(model).detach(), {}, predicts=False) as forward:
         return forward(inputs)
 
 

@@ -9,8 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from gossip import Layout, Oracle
-from gossip.oracle import dense
-from gossip.oracle.dense import squared_error
+from gossip.oracle.losses import BLANK, squared_error
 
 M, B = 7, 13
 
@@ -22,7 +21,7 @@ def problem(activation=nn.ReLU, widths=(11, 9, 17, 3), dtype=torch.float64, rows
     model = nn.Sequential(*layers[:-1]).to(dtype)
     x = Layout.of(model).flatten(model) + 0.1 * torch.randn(rows, Layout.of(model).d, dtype=dtype)
     targets = torch.randint(widths[-1], (rows, B))
-    targets[1, 2:] = targets[2] = dense.BLANK
+    targets[1, 2:] = targets[2] = BLANK
     return model, x, torch.randn(rows, B, widths[0], dtype=dtype), targets
 
 
@@ -33,7 +32,7 @@ def test_closed_form_mse_gradient_matches_autograd(loss, outputs, shape):
     oracle, autograd = Oracle(model, loss), Oracle(model, lambda y, t: loss(y, t))
     g, losses = oracle(x, inputs, targets)
     assert oracle.gradient_path.name == "closed form"
-    assert autograd._dense is None
+    assert autograd.paths.dense is None
     expected, values = autograd(x, inputs, targets)
     assert torch.allclose(g, expected, rtol=1e-12, atol=1e-14)
     assert torch.allclose(losses, values, rtol=1e-12)
@@ -46,7 +45,7 @@ def test_layers_may_have_no_bias():
     batch = torch.randn(M, B, 6).double(), torch.randint(3, (M, B))
     oracle = Oracle(model, F.cross_entropy)
     g, _ = oracle(x, *batch)
-    assert oracle._dense is not None
+    assert oracle.paths.dense is not None
     assert (g - Oracle(model, lambda y, t: F.cross_entropy(y, t))(x, *batch)[0]).norm() <= 1e-14 * g.norm()
 
 
@@ -59,7 +58,7 @@ def test_compile_keeps_the_closed_form_without_a_warning_or_a_compiler(compile, 
         g, _ = oracle(*batch)
     assert torch.equal(g, Oracle(model, F.cross_entropy)(*batch)[0])
     assert oracle.gradient_path.name == "closed form"
-    assert oracle._capture_compilation() == {"compiled": False}
+    assert not oracle.paths.compiler.is_compiled
 
 
 @pytest.mark.parametrize(
@@ -78,6 +77,6 @@ def test_loss_modules_use_closed_form_where_supported(loss, closed):
     if isinstance(loss, nn.MSELoss):
         targets = torch.randn(M, B, 3).double()
     oracle = Oracle(model, loss)
-    assert (oracle._dense is not None) is closed
+    assert (oracle.paths.dense is not None) is closed
     expected, _ = Oracle(model, lambda y, t: loss(y, t))(x, inputs, targets)
     assert torch.allclose(oracle(x, inputs, targets)[0], expected, rtol=1e-12, atol=1e-14, equal_nan=True)

@@ -224,7 +224,7 @@ def test_a_kept_output_beside_a_buffer_is_no_state():
 
     oracle = assert_equals_plain_models(Keeping)
     assert oracle.gradient_path.name == "vmap"
-    assert not oracle.buffers.held
+    assert not oracle.buffers.workers
 
 
 METHODS = [

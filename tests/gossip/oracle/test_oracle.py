@@ -9,8 +9,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from gossip import Layout, Oracle, rng
-from gossip.oracle import dense, gradients
-from gossip.oracle.paths import GradientPath
+from gossip.oracle.paths import batched, closed_form
+from gossip.oracle.paths.protocol import GradientPath
 
 M, B = 4, 5
 LOOP = GradientPath("loop", "a test asks for it")
@@ -167,7 +167,7 @@ def test_vmap_loop_and_per_model_autograd_agree(name):
         assert not value.requires_grad
     assert vectorised in (None, oracle.gradient_path.name != "loop")
     looping = Oracle(model, loss)
-    looping._dense, looping._fallback = None, LOOP
+    looping.paths.keep_to_loop(LOOP.reason)
     found, value = looping(x, inputs, targets)
     assert torch.allclose(found, g, rtol=0, atol=1e-10)
     assert torch.allclose(value, losses, rtol=0, atol=1e-10)
@@ -183,10 +183,10 @@ def test_large_models_run_in_a_loop_or_a_few_rows_at_a_time(limit, calls, monkey
     x = Layout.of(model).flatten(model).detach() + torch.randn(M, Layout.of(model).d, dtype=torch.float64)
     batch = torch.randn(M, B, 6, dtype=torch.float64), torch.randint(3, (M, B))
     expected, losses = Oracle(model, F.cross_entropy)(x, *batch)
-    monkeypatch.setattr(gradients, limit, 1)
+    monkeypatch.setattr(batched, limit, 1)
     counted, vmap = [], torch.vmap
     monkeypatch.setattr(
-        "gossip.oracle.vectorised.vmap", lambda *f: lambda p, *b: counted.append(len(b[0])) or vmap(*f)(p, *b)
+        "gossip.oracle.paths.batched.vmap", lambda *f: lambda p, *b: counted.append(len(b[0])) or vmap(*f)(p, *b)
     )
     found, value = Oracle(model, F.cross_entropy)(x, *batch)
     assert counted == calls
@@ -198,7 +198,7 @@ def classifier(activation, *first):
     return nn.Sequential(*first, nn.Linear(12, 7), activation(), nn.Linear(7, 5), activation(), nn.Linear(5, 3))
 
 
-@pytest.mark.parametrize("activation", dense.ACTIVATIONS)
+@pytest.mark.parametrize("activation", closed_form.ACTIVATIONS)
 @pytest.mark.parametrize(("dtype", "error"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
 def test_closed_form_gradient_matches_autograd_for_any_block_size(activation, dtype, error, monkeypatch):
     torch.manual_seed(0)
@@ -209,11 +209,11 @@ def test_closed_form_gradient_matches_autograd_for_any_block_size(activation, dt
     targets[2, 1:] = -100  # as full batches of uneven workers are filled up
     g, losses = one_by_one(model, F.cross_entropy, x, inputs, targets)
     few, own = 3 * 8 * 2 * layout.d, torch.get_num_threads()
-    for cache, threads in ((dense.CACHE, 1), (few, 1), (few // 8, 2)):  # all rows at once, and a few at a time
-        monkeypatch.setattr(dense, "CACHE", cache)
+    for cache, threads in ((closed_form.CACHE, 1), (few, 1), (few // 8, 2)):  # all rows at once, and a few at a time
+        monkeypatch.setattr(closed_form, "CACHE", cache)
         torch.set_num_threads(threads)
         oracle = Oracle(model, F.cross_entropy)
-        assert oracle._dense is not None
+        assert oracle.paths.dense is not None
         found, value = oracle(x, inputs, targets)
         assert (found - g).norm() <= error * g.norm()
         assert (value - losses).norm() <= error * losses.norm()
@@ -261,8 +261,8 @@ def test_models_and_losses_without_closed_form_use_autograd(what):
         model[2].register_full_backward_hook(lambda module, before, after: None)
     else:
         model.insert(1, nn.Dropout() if what == "dropout" else nn.Tanh())
-    assert Oracle(classifier(nn.ReLU), F.cross_entropy)._dense is not None
-    assert Oracle(model, loss)._dense is None
+    assert Oracle(classifier(nn.ReLU), F.cross_entropy).paths.dense is not None
+    assert Oracle(model, loss).paths.dense is None
 
 
 @pytest.mark.parametrize("name", MODELS)
@@ -318,7 +318,7 @@ def test_loop_fallback_is_logged_once_and_works_under_no_grad(caplog):
     with caplog.at_level(logging.INFO, "gossip.oracle"), torch.no_grad():
         for _ in range(3):
             assert torch.allclose(oracle(x, inputs, targets)[0], expected, rtol=0, atol=1e-10)
-    assert [r.message for r in caplog.records if "loop over workers" in r.message] == [caplog.records[0].message]
+    assert [r.message for r in caplog.records if "is dropped" in r.message] == [caplog.records[0].message]
 
 
 # -- dropout -------------------------------------------------------------------------------------------------------------
@@ -369,7 +369,7 @@ def test_vmapped_dropout_matches_per_worker_dropout(shared):
         Oracle(model, F.cross_entropy),
         Oracle(model, F.cross_entropy),
     )
-    alone._fallback = LOOP
+    alone.paths.keep_to_loop(LOOP.reason)
     for samples in (B, 2 * B):
         batch = torch.randn(M, samples, 6).double(), torch.randint(3, (M, samples)), keys
         g, losses = oracle(x, *batch)
@@ -403,12 +403,12 @@ def test_model_randomness_depends_only_on_rng_keys():
     x = Layout.of(Noisy()).flatten(Noisy()).expand(M, -1).clone()
     inputs, targets, keys = torch.zeros(M, B, 6), torch.zeros(M, B).long(), rng.key(0, "noise", torch.arange(M))
     first = oracle(x, inputs, targets, keys)[0].clone()
-    assert oracle.draws
+    assert oracle.paths.draws
     torch.manual_seed(7)
     assert torch.equal(oracle(x[1:2], inputs[:1], targets[:1], keys[1:2])[0][0], first[1])
     plain = Oracle(mlp(nn.ReLU()), F.cross_entropy)
     plain(Layout.of(plain.model).flatten(plain.model)[None], inputs[:1], targets[:1])
-    assert not plain.draws
+    assert not plain.paths.draws
 
 
 def test_dropout_is_off_in_predictions():
@@ -459,7 +459,7 @@ def test_invalid_batch_error_propagates_and_keeps_vmap_enabled(inputs, targets, 
     with pytest.raises(error, match=message):
         oracle(x, inputs, targets)
     oracle(x, good, labels)
-    assert oracle._fallback is None
+    assert not oracle.paths.dropped
 
 
 def test_exception_in_loss_propagates_unchanged():

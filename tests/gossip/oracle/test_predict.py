@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import gossip
-from gossip.oracle.dense import ACTIVATIONS
+from gossip.oracle.paths.closed_form import ACTIVATIONS
 
 
 def compare_with_each_row(oracle, shape=(6, 4)):

@@ -9,7 +9,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import gossip
-from gossip.oracle import gradients, looped
+from gossip.oracle.paths import batched, loop, profile
 from tests.support.allocations import Allocations
 
 
@@ -31,7 +31,7 @@ class Awkward(nn.Module):
 
 @pytest.fixture(autouse=True)
 def all_is_large(monkeypatch):
-    for module, name in ((looped, "STREAMED"), (looped, "THREADED"), (gradients, "LARGE")):
+    for module, name in ((profile, "STREAMED"), (loop, "THREADED"), (batched, "LARGE")):
         monkeypatch.setattr(module, name, 0)
 
 

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import gossip
-from gossip.oracle import weighting
+from gossip.oracle.accumulation import weighting
 
 pytestmark = pytest.mark.filterwarnings("error")
 same = partial(torch.testing.assert_close, rtol=1e-6, atol=1e-7)
@@ -88,7 +88,9 @@ def test_accumulated_gradient_matches_full_batch_for_any_loss(name, parts):
     oracle = gossip.Oracle(model, loss, accumulate=parts)
     same(by_oracle(oracle, model, *batch()), by_autograd(model, loss, *batch()))
     assert Model.largest == -(-8 // parts)
-    assert (oracle._weighting.axes is None) == (name in SEPARABLE)  # which need neither memory nor a second pass
+    assert (oracle._accumulator.weighting.axes is None) == (
+        name in SEPARABLE
+    )  # which need neither memory nor a second pass
 
 
 @pytest.mark.parametrize("name", SEPARABLE | COUPLED)

@@ -16,10 +16,9 @@ from torch.utils.checkpoint import checkpoint
 
 import gossip
 from gossip import rng
-from gossip.oracle.dense import Dense
 from gossip.oracle.halving import Halving
-from gossip.oracle.paths import GradientPath
-from gossip.oracle.precision import Casts
+from gossip.oracle.paths.casts import Casts
+from gossip.oracle.paths.closed_form import Dense
 from tests.support import launch, made_once, values
 from tests.support.accelerator import failure, launch_on_accelerator
 
@@ -141,7 +140,7 @@ def compare_with_autocast(name, kind):
 def compare_options(options, kind):
     model, x, inputs, targets = setting(BATCHED["LayerNorm"], kind)
     oracle, looping = (gossip.Oracle(model, precision="bf16", **options) for _ in range(2))
-    looping._fallback = GradientPath("loop", "a test asks for it")
+    looping.paths.keep_to_loop("a test asks for it")
     with pytest.warns(UserWarning, match="a test asks for it"):
         expected = looping(x, inputs, targets)[0]
     assert distance(oracle(x, inputs, targets)[0], expected) < 0.02
@@ -177,7 +176,7 @@ def compare_halved(name, kind, precision="full", keyed=True):
     notices.setLevel(logging.WARNING)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(logging.getLogger("gossip"), "handlers", [notices])
-        patch.setattr("gossip.oracle.vectorised.vmap", lambda *f: lambda *a: memory.take(torch.vmap(*f)(*a)))
+        patch.setattr("gossip.oracle.paths.batched.vmap", lambda *f: lambda *a: memory.take(torch.vmap(*f)(*a)))
         of_rows = Dense._of_rows
         patch.setattr(Dense, "_of_rows", lambda *args: memory.take(of_rows(*args)))
         for limits in ([M] * 4, [M, 2, 2, 1]):
@@ -209,7 +208,7 @@ def compare_last_resort(kind):
     memory = Memory()
     memory.rows = 0
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gossip.oracle.vectorised.vmap", lambda *f: lambda *a: memory.take(torch.vmap(*f)(*a)))
+        patch.setattr("gossip.oracle.paths.batched.vmap", lambda *f: lambda *a: memory.take(torch.vmap(*f)(*a)))
         assert_close(gossip.Oracle(model)(x, inputs, targets), expected, rtol=1e-4, atol=1e-5)
     assert memory.sizes == [5, 3, 2, 1]
 

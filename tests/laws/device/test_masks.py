@@ -167,7 +167,7 @@ def check_options(options, kind):
     model, *problem = make_problem(BATCHED["Dropout"], kind)
     oracle = gossip.Oracle(model, **options)
     looping = gossip.Oracle(model, **options)
-    looping._fallback = gossip.oracle.paths.UNEQUAL_BATCHES
+    looping.paths.keep_to_loop("a test asks for it")
     with warnings.catch_warnings(action="ignore"):
         expected = looping(*problem, KEYS)
     assert_close(oracle(*problem, KEYS), expected, rtol=1e-4, atol=1e-5)

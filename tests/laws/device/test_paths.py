@@ -12,7 +12,8 @@ from torch.nn import functional as F
 
 import gossip
 from experiments.runners.checkpointing import keep_gradient_path
-from gossip.oracle import compiled, gradients, paths
+from gossip.oracle.paths import compiled, compiled_paths
+from gossip.oracle.paths.batched import Batched
 from gossip.oracle.replica import COMPARED, Replica
 from tests.support import emulator, made_once, values
 from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator
@@ -61,9 +62,8 @@ def check_compiled_path(seconds_per_worker, is_resumed, expected, kind):
         keep_gradient_path(oracle, {"compile": True}, {"run": {"compile": True}, "compiled": True})
     inputs = torch.randn(4, 5, 2).to(kind)
     with (
-        mock.patch.object(compiled, "compile_copy", lambda function: function),
-        mock.patch.object(compiled, "seconds", return_value=seconds_per_worker),
-        mock.patch.object(gradients, "seconds", return_value=1.0),
+        mock.patch.object(compiled_paths, "compile_copy", lambda function: function),
+        mock.patch.object(compiled, "seconds", side_effect=[1.0, seconds_per_worker]),
     ):
         oracle(torch.ones(4, 4, device=kind), inputs, inputs.argmax(2))
     assert oracle.gradient_path == expected
@@ -75,9 +75,9 @@ CASES = {
     for width in (3, COMPARED + 1)
 } | {
     "zeros at first": partial(check_statistics, "zeros at first", 3),
-    "slower loop": partial(check_compiled_path, 0.3, False, paths.VMAP),
-    "faster loop": partial(check_compiled_path, 0.2, False, paths.COMPILED_LOOP),
-    "resumed loop": partial(check_compiled_path, 0.3, True, paths.COMPILED_LOOP),
+    "slower loop": partial(check_compiled_path, 0.3, False, Batched.label),
+    "faster loop": partial(check_compiled_path, 0.2, False, compiled_paths.CompiledLoop.label),
+    "resumed loop": partial(check_compiled_path, 0.3, True, compiled_paths.CompiledLoop.label),
 }
 
 

@@ -9,7 +9,7 @@ from torch import nn
 
 import gossip
 import graphs
-from gossip.oracle.vectorised import Vectorised
+from gossip.oracle.paths.batched import Batched
 from tests.support import made_once, values
 from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator
 
@@ -67,11 +67,11 @@ def channels_last_stays_under_vmap(channels, weights, kind, store):
     assert oracle.gradient_path.name == "vmap", oracle.gradient_path
     outputs = []
 
-    def predict(*arguments, original=Vectorised.predict):
+    def predict(*arguments, original=Batched.predict):
         outputs.append(original(*arguments))
         return outputs[-1]
 
-    with mock.patch.object(Vectorised, "predict", predict):
+    with mock.patch.object(Batched, "predict", predict):
         oracle.predict(x, images[0])
     assert outputs, "the models were evaluated one after the other"
 

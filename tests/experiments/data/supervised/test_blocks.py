@@ -13,8 +13,8 @@ import gossip
 from experiments.data.partition import iid
 from experiments.data.supervised import blocks
 from experiments.data.supervised.task import Supervised
-from gossip.oracle.looped import Looped
 from gossip.oracle.replica import assign
+from gossip.oracle.runner import Runner
 
 X = torch.randn(50, 2, 4, 4, generator=torch.Generator().manual_seed(0)).double()
 Y = torch.arange(50) % 3
@@ -169,8 +169,8 @@ def test_models_are_loaded_once_and_samples_read_once(lazy, ahead, loads, monkey
     task, x = make_task(lambda: convolving(Apply(lambda x: sizes.append(len(x)) or x)), data if lazy else (X, Y))
     expected = plain_losses(task, x)
     task.evaluate(x)
-    at_copy = Looped._at_copy
-    monkeypatch.setattr(Looped, "_at_copy", lambda *args: loaded.append(1) or at_copy(*args))
+    at_copy = Runner.at_copy
+    monkeypatch.setattr(Runner, "at_copy", lambda *args: loaded.append(1) or at_copy(*args))
     monkeypatch.setattr(blocks, "READ_AHEAD", ahead if ahead > 1 else X[:9].nbytes)
     sizes.clear()
     data.reads = 0

@@ -7,7 +7,7 @@ from torch import nn
 import experiments
 from experiments import train
 from experiments.data.supervised.blocks import Footprint, Sizing
-from gossip.oracle import convolution, looped
+from gossip.oracle.prediction import pooling, stem
 from tests.support import configs
 from tests.support.short_runs import rows
 from tests.support.small_cnns import Handmade, Small, sequential
@@ -52,8 +52,10 @@ def test_the_training_has_the_bits_that_it_has_with_plain_evaluations(model, met
     models, scores = run(model, "fast", method)
     assert bool(stacked_calls) is (model is sequential)
     stacked_calls.clear()
-    monkeypatch.setattr(convolution, "INPUTS", 0)
-    monkeypatch.setattr(looped.Looped, "_catches_pooling", False)
+    monkeypatch.setattr(stem, "INPUTS", 0)
+    monkeypatch.setattr(
+        pooling.FastPooling, "__torch_function__", lambda _, f, __, args=(), kwargs=None: f(*args, **kwargs or {})
+    )
     expected_models, expected_scores = run(model, "plain", method)
     assert not stacked_calls
     assert torch.equal(models, expected_models)
@@ -105,4 +107,4 @@ def test_only_a_small_narrow_cnn_gets_larger_blocks():
 
 def test_only_a_plain_convolution_with_few_channels_is_narrow():
     layers = nn.Conv2d(3, 8, 3), nn.Conv2d(16, 8, 3), nn.Conv2d(3, 8, 3, 2), nn.Conv1d(3, 8, 3)
-    assert list(map(convolution.is_narrow, layers)) == [True, False, False, False]
+    assert list(map(stem.is_narrow, layers)) == [True, False, False, False]

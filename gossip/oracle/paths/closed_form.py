@@ -14,45 +14,29 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from gossip.oracle.chain import chain
+from gossip.oracle.calls import concatenate
+from gossip.oracle.halving import Halving
+from gossip.oracle.losses import BLANK, SQUARED, function_of, squared_error
+from gossip.oracle.modules import has_global_hooks, is_modified
+from gossip.oracle.objective import Objective
+from gossip.oracle.paths.chain import Layers, chain
+from gossip.oracle.paths.protocol import GradientPath, Step
+from gossip.oracle.runner import Runner
 from gossip.state.layout import Layout
 
 CACHE = 2**23  # bytes of a block of workers: larger blocks do not fit the CPU cache, and smaller ones need more calls
-BLANK = -100  # cross-entropy's default ignore_index
 # From this number of weights on, writing a layer's gradient in place is faster than one product and a copy.
 IN_PLACE = 2**14
 
-
-def squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the mean of (output − target)². Outputs may be (b, 1) for targets (b,), which `mse_loss` would broadcast.
-
-    >>> squared_error(torch.tensor([[1.0], [3.0]]), torch.tensor([1.0, 1.0]))
-    tensor(2.)
-    """
-    return (outputs.reshape(targets.shape) - targets).square().mean()
-
-
-SQUARED = functional.mse_loss, squared_error
-
-
-def function_of(loss: Callable) -> Callable:
-    """Return the functional form of a default `nn.CrossEntropyLoss()` or `nn.MSELoss()`, and any other loss unchanged.
-
-    >>> function_of(nn.MSELoss()) is functional.mse_loss
-    True
-    """
-    if type(loss) is nn.MSELoss and loss.reduction == "mean":
-        return functional.mse_loss
-    if type(loss) is not nn.CrossEntropyLoss or loss.weight is not None:
-        return loss
-    has_defaults = (loss.ignore_index, loss.label_smoothing, loss.reduction) == (BLANK, 0, "mean")
-    return functional.cross_entropy if has_defaults else loss
-
+_CHAINS: WeakKeyDictionary[nn.Module, Layers | None] = (
+    WeakKeyDictionary()
+)  # tracing runs the user's code, so it is done once
 
 _aten = torch.ops.aten
 ACTIVATIONS: dict[type[nn.Module], tuple[Callable[..., Tensor], Callable[[Tensor, Tensor], Tensor]]] = {
@@ -66,10 +50,36 @@ ACTIVATIONS: dict[type[nn.Module], tuple[Callable[..., Tensor], Callable[[Tensor
 }
 
 
-def _is_modified(module: nn.Module) -> bool:
-    """Return whether a module has hooks, such as weight norm, or a `forward` that was replaced on the instance."""
-    changes = "forward", "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
-    return any(map(vars(module).get, changes))
+class ClosedForm:
+    """The path of the models that `Dense` supports."""
+
+    label = GradientPath("closed form", "the model is a chain of linear layers")
+
+    def __init__(self, dense: "Dense", weighed: bool) -> None:
+        self.dense = dense
+        self._weighed = weighed
+        self._blocks = Halving("Gradients")
+
+    @classmethod
+    def of(cls, runner: Runner, objective: Objective) -> "ClosedForm | None":
+        dense = None if objective.smoothing else Dense.of(runner.model, objective.loss, runner.layout)
+        return None if dense is None or runner.autocast else cls(dense, objective.weighed)
+
+    def find_obstacle(self, step: Step) -> str | None:
+        if step.shapes or (step.is_plain and self.dense.fits(step.x, *step.batch)):
+            return None
+        return "the closed form does not support such batches"
+
+    def __call__(self, step: Step) -> Tensor:
+        x, (inputs, targets), g = step.x, step.batch, step.g
+        if x.is_cpu:  # `Dense` itself takes as many rows at a time as fit the cache
+            losses = self.dense(x, inputs, targets, g)
+        else:
+            losses = concatenate(self._blocks.run(lambda i: self.dense(x[i], inputs[i], targets[i], g[i]), len(x)))
+        if not self._weighed:
+            return losses
+        counts = torch.ones_like(targets) if self.dense.loss in SQUARED else targets != BLANK
+        return torch.stack((losses, counts.flatten(1).sum(1).to(losses)), 1)
 
 
 class Dense:
@@ -96,13 +106,15 @@ class Dense:
         loss = function_of(loss)
         if loss not in (functional.cross_entropy, *SQUARED):
             return None
-        found = chain(model, {nn.Linear, nn.Flatten, *ACTIVATIONS})
+        if model not in _CHAINS:
+            _CHAINS[model] = chain(model, {nn.Linear, nn.Flatten, *ACTIVATIONS})
+        found = _CHAINS[model]
         if found is None:
             return None
         first = found[0][1]
         flatten = type(first) is nn.Flatten and (first.start_dim, first.end_dim) == (1, -1)
         layers = [layer for _, layer in found[flatten:]]
-        unmodified = not any(map(_is_modified, model.modules()))
+        unmodified = not any(map(is_modified, model.modules()))
         alternates = all(type(layer) is nn.Linear for layer in layers[::2]) and all(
             type(layer) in ACTIVATIONS and getattr(layer, "approximate", "none") == "none" for layer in layers[1::2]
         )
@@ -133,10 +145,10 @@ class Dense:
             return False
         if inputs.shape[1:].numel() != self.widths[0] or (inputs.ndim > 2 and not self.flatten):
             return False
-        if any(getattr(nn.modules.module, f"_global_forward{when}_hooks", True) for when in ("", "_pre")):
+        if has_global_hooks():
             return False
         kinds = nn.Sequential, nn.Linear, nn.Flatten, *ACTIVATIONS
-        return all(type(module) in kinds and not _is_modified(module) for module in model.modules())
+        return all(type(module) in kinds and not is_modified(module) for module in model.modules())
 
     @torch.no_grad()
     def predict(self, x: Tensor, inputs: Tensor) -> Tensor:

@@ -73,8 +73,8 @@ def buffers_for_rows(task: Any, x: Tensor) -> list[Buffers]:
     If there is one model per worker, each gets its worker's buffers. Otherwise, each is treated as an averaged model.
     """
     buffers = buffers_of(task)
-    if buffers.has_batchnorm and len(buffers.held) not in (0, len(x)):
-        workers = sorted(buffers.held)
+    if buffers.has_batchnorm and len(buffers.workers) not in (0, len(x)):
+        workers = buffers.workers
         worker_buffers = None if buffers.trainers is None else [buffers.average()] * len(workers)
         return [average_buffers(task, row, workers, own=worker_buffers) for row in x]
     return buffers.for_rows(len(x))

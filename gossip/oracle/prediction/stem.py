@@ -10,11 +10,12 @@ from typing import Any, TypeGuard, cast
 import torch
 from torch import Tensor, nn
 
-from gossip.oracle._interception import is_intercepted
-from gossip.oracle._pooling import is_plain_batch, is_square, max_pool
-from gossip.oracle.dense import _is_modified
-from gossip.oracle.looped import Looped
+from gossip.oracle.modules import has_global_hooks, is_modified, is_square
+from gossip.oracle.prediction.interception import is_intercepted
+from gossip.oracle.prediction.loaded import Loader
+from gossip.oracle.prediction.pooling import is_plain_batch, max_pool
 from gossip.oracle.replica import Buffers
+from gossip.oracle.runner import Runner
 from gossip.state.layout import Layout
 from graphs.origin import is_defined_in
 
@@ -41,7 +42,7 @@ class Stem:
         models: how many models share a call.
     """
 
-    def __init__(self, whole: Looped, layers: nn.Sequential, conv: int, pool: int) -> None:
+    def __init__(self, whole: Loader, layers: nn.Sequential, conv: int, pool: int) -> None:
         self._whole = whole
         self._reshape = layers[:conv]
         self._name = list(layers._modules)[conv]
@@ -49,13 +50,13 @@ class Stem:
         self._pool = cast(nn.MaxPool2d, layers[pool])
         self._rectifies = pool > conv + 1
         rest = layers[pool + 1 :]
-        self._rest = Looped(rest, Layout.of(rest))
+        self._rest = Loader(Runner(rest, Layout.of(rest)))
         self.models = FILTERS // self._conv.out_channels
 
     @classmethod
-    def of(cls, whole: Looped) -> "Stem | None":
+    def of(cls, whole: Loader) -> "Stem | None":
         """Return the stem of a model, or None if it has none that is worth sharing."""
-        model, layout = whole.model, whole.layout
+        model, layout = whole.runner.model, whole.runner.layout
         if type(model) is not nn.Sequential or layout.device.type != "cpu" or layout.dtype != torch.float32:
             return None
         kinds = list(map(type, model))
@@ -73,32 +74,32 @@ class Stem:
 
     def is_shareable(self) -> bool:
         """Return whether the model runs only torch's own code in float32, and no hook or mode would see its layers."""
-        if any(getattr(nn.modules.module, f"_global_forward{when}_hooks", True) for when in ("", "_pre")):
+        if has_global_hooks():
             return False
-        if self._whole.autocast or torch.is_autocast_enabled("cpu") or not self._whole._channels_last:
+        if self._whole.runner.autocast or torch.is_autocast_enabled("cpu") or not self._whole.runner.channels_last:
             return False
         if not (torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled):
             return False  # other backends round a filter's sums by the number of filters
-        modules = list(self._whole.model.modules())
+        modules = list(self._whole.runner.model.modules())
         methods = nn.Conv2d._conv_forward, *{type(module).forward for module in modules}
         is_original = nn.functional.conv2d is torch.conv2d and all(is_defined_in(f, "torch.nn") for f in methods)
-        return is_original and not any(map(_is_modified, modules)) and not is_intercepted()
+        return is_original and not any(map(is_modified, modules)) and not is_intercepted()
 
     def predict(self, x: Sequence[Tensor], inputs: Any, buffers: Sequence[Buffers]) -> Iterator[Any]:
         """Yield the outputs of each model in x (k, d) on the same inputs, in evaluation mode."""
         images = self._reshape(inputs)
         is_shared = len(x) > 1 and is_plain_batch(images) and len(images) >= IMAGES and images[0, 0].numel() <= PIXELS
-        looped = self._rest if is_shared else self._whole
+        loader = self._rest if is_shared else self._whole
         each_input = self._run_stacked(x, images) if is_shared else [inputs] * len(x)
         for row, row_buffers, row_inputs in zip(x, buffers, each_input):
-            with looped._loaded(row[-looped.layout.d :], row_buffers) as forward:
+            with loader.load(row[-loader.runner.layout.d :], row_buffers) as forward:
                 outputs = forward(row_inputs)
             yield outputs
 
     @torch.no_grad()
     def _run_stacked(self, x: Sequence[Tensor], images: Tensor) -> Tensor:
         """Return the stems' outputs (k, b, channels, height, width), each in the channels-last format."""
-        views = [self._whole.layout.views(row) for row in x]
+        views = [self._whole.runner.layout.views(row) for row in x]
         weight = torch.cat([each[f"{self._name}.weight"] for each in views])
         bias = None if self._conv.bias is None else torch.cat([each[f"{self._name}.bias"] for each in views])
         calls = 1 + images[:, 0].numel() * len(weight) // OUTPUTS

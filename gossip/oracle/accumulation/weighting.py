@@ -19,12 +19,12 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
+from gossip.oracle.accumulation.joining import Scored, find_sample_axes, join
+from gossip.oracle.accumulation.parts import Rule, WeightedMean, size_of, slices
 from gossip.oracle.calls import Batch, cloned, mapped, take, tensors
-from gossip.oracle.joining import Scored, find_sample_axes, join
-from gossip.oracle.looped import Looped
 from gossip.oracle.objective import Objective, Traced
-from gossip.oracle.parts import Rule, WeightedMean, size_of, slices
 from gossip.oracle.replica import Buffers
+from gossip.oracle.runner import Runner
 from gossip.utils.caveat import Caveat
 
 log = logging.getLogger(__name__)
@@ -56,8 +56,8 @@ class Weighting:
         axes: if not None, no rule is used, and the outputs of the micro-batches are concatenated along these axes.
     """
 
-    def __init__(self, looped: Looped) -> None:
-        self._looped = looped
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
         self.rules: list[Rule] = list(Rule)
         self.axes: Sequence[int] | None = None
         self._settled = False
@@ -83,7 +83,7 @@ class Weighting:
         """Discard the rules that give a wrong gradient for these micro-batches at x (d,). The model's state is not changed."""
         if self._settled or len(parts) < 2:
             return
-        forward = partial(self._looped.outputs, x, buffers=buffers, training=True)
+        forward = partial(self._runner.outputs, x, buffers=buffers, training=True)
         outputs = []
 
         def forward_and_keep(inputs: object) -> object:
@@ -119,9 +119,9 @@ class Weighting:
             return axes
         fewer = take(inputs, slice(size - 1))
         try:
-            shorter = self._looped.outputs(x, fewer, buffers, training=True)
+            shorter = self._runner.outputs(x, fewer, buffers, training=True)
         except ValueError:  # BatchNorm on one sample
-            shorter = self._looped.outputs(x, fewer, buffers)
+            shorter = self._runner.outputs(x, fewer, buffers)
         return find_sample_axes(outputs, size, shorter)
 
     def _check_loss(self, objective: Objective, parts: Iterator[Scored], count: int, first: Traced) -> None:
@@ -166,14 +166,14 @@ class Weighting:
         """Check the rules by differentiating the whole model in evaluation mode, and warn if none fits."""
 
         def measure(piece: Batch) -> Measured:
-            traced, gradient = self._looped.trace(objective, x, piece, buffers)
+            traced, gradient = self._runner.trace(objective, x, piece, buffers)
             return Measured(traced, size_of(piece), gradient)
 
         def concatenate(pair: Sequence[Batch]) -> Batch:
             return mapped(lambda *each: torch.cat(each), *pair)
 
         pieces = [take(part, piece) for part in parts for piece in slices(size_of(part), 2)]
-        once, again = (self._looped.trace(objective, x, pieces[0], buffers, seed)[0] for seed in (0, 1))
+        once, again = (self._runner.trace(objective, x, pieces[0], buffers, seed)[0] for seed in (0, 1))
         if not torch.allclose(once.value, again.value, equal_nan=True):
             # Noise hides small errors, but a summed loss can still be recognised: it doubles when the samples are duplicated.
             twice = measure(concatenate([pieces[0]] * 2)).traced.value

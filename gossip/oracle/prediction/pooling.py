@@ -3,13 +3,13 @@
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from gossip.oracle._interception import is_intercepted
+from gossip.oracle.modules import is_square
+from gossip.oracle.prediction.interception import is_intercepted
 
 _SHORTEST = 4  # with a shorter axis, the memory format of a batch may be ambiguous
 
@@ -63,15 +63,6 @@ def is_halving(
 def _halve(x: Tensor) -> Tensor:
     rows = torch.maximum(x[:, :, ::2], x[:, :, 1::2])
     return torch.maximum(rows[..., ::2], rows[..., 1::2])
-
-
-def is_square(size: Any, side: int) -> bool:
-    """Return whether a layer's size argument is `side` along both axes. It may be a NumPy integer, which `==` would broadcast."""
-    if type(size) is int:  # the usual forms skip NumPy, which is slow
-        return size == side
-    if type(size) is tuple and all(type(length) is int for length in size):
-        return size == (side, side)
-    return np.array_equal(size, side) or np.array_equal(size, (side, side))
 
 
 def _has_whole_squares(x: Any) -> bool:

@@ -8,9 +8,11 @@ import torch
 from torch import Tensor
 
 from gossip.oracle.calls import cloned, mapped, tensors
-from gossip.oracle.looped import Job, Looped, Profile
 from gossip.oracle.objective import Objective, Traced
+from gossip.oracle.paths.loop import Loop
+from gossip.oracle.paths.profile import Profile
 from gossip.oracle.replica import Buffers
+from gossip.oracle.runner import Job, Runner
 
 
 class Scored(NamedTuple):
@@ -76,7 +78,7 @@ def find_sample_axes(outputs: Any, size: int, shorter: Any = None) -> list[int] 
 
 
 def joined_gradient(
-    looped: Looped, objective: Objective, jobs: Sequence[Job], axes: Sequence[int], profile: Profile
+    runner: Runner, objective: Objective, jobs: Sequence[Job], axes: Sequence[int], profile: Profile
 ) -> tuple[Tensor, Buffers]:
     """Compute the exact gradient of any loss L of a whole batch, while storing the activations of only one micro-batch.
 
@@ -92,18 +94,19 @@ def joined_gradient(
     scored = []
     buffers = [jobs[0].buffers]
     for job in jobs:
-        outputs, written = looped.outputs_of_job(job._replace(buffers=buffers[-1]))
+        outputs, written = runner.outputs_of_job(job._replace(buffers=buffers[-1]))
         scored.append(Scored(outputs, job.batch[1], axes))
         buffers.append(written)
     sizes = [part.size for part in scored]
     traced, gradients = join(scored).differentiate(objective)
     del scored
     split_gradients = [[None] * len(jobs) if g is None else g.split(sizes, axis) for g, axis in zip(gradients, axes)]
+    loop = Loop(runner, Objective(_inner_product))
     total = jobs[0].g.zero_()
     part_gradient = torch.empty_like(jobs[0].g)
     for job, before, cotangents in zip(jobs, buffers, zip(*split_gradients)):
         second_pass = job._replace(g=part_gradient, batch=(cloned(job.batch[0]), cotangents), buffers=before)
-        looped.gradients(Objective(_inner_product), [second_pass], profile)
+        loop.run_jobs([second_pass], profile)
         total += part_gradient
     return traced.value, buffers[-1]
 

@@ -33,11 +33,6 @@ def size_of(batch: Batch, axis: int = 0) -> int:
     return size
 
 
-def count_samples(inputs: Any, targets: Any) -> int:
-    """Return the length of the targets, or else of the inputs. This also works for a batch that cannot be split."""
-    return next((len(t) for t in tensors((targets, inputs)) if t.ndim), 1)
-
-
 def can_be_cut(two: Any, three: Any) -> bool:
     """Return whether batches can be split along axis 0, given example batches of two and of three samples.
 

@@ -1,0 +1,1 @@
+"""Runs the models of many workers in evaluation mode."""
