@@ -36,6 +36,7 @@ GROUPS = (
     "engine",
     "exchange",
     "finetuning",
+    "gpu",
     "hosts",
     "jobs",
     "models",
