@@ -188,7 +188,8 @@ def compare_halved(name, kind, precision="full", keyed=True):
                 keys = rng.key(step, "test", torch.arange(M)) if keyed else None
                 steps.append([t.clone() for t in oracle(x, inputs.clone(), targets, keys)])
             results.append((steps, oracle.buffers.of(range(M)), torch.get_rng_state()))
-        assert memory.sizes == [5, 5, 3, 2, 2, 1, 2, 2, 1, 2, 1, 1, 1, 1, 1]
+        trials = [] if keyed else [5]  # the check needs keys
+        assert memory.sizes == [*trials, 5, 5, 3, 2, 2, 1, 2, 2, 1, 2, 1, 1, 1, 1, 1]
         (notice,) = notices.buffer
         assert "Gradients of 5 workers at once do not fit" in notice.getMessage()
         assert "for 2 at a time" in notice.getMessage()

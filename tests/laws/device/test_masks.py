@@ -215,7 +215,8 @@ def check_attention_backends(kind):
         with users_choice():
             before = list_attention_backends()
             oracle = gossip.Oracle(model)
-            oracle(x, inputs, targets)
+            for _ in range(2):  # the first call ends with the loop of its check
+                oracle(x, inputs, targets)
             assert seen[-1] == expected
             oracle.predict(x, inputs[0])
             assert seen[-1] == expected

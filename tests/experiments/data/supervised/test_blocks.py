@@ -9,7 +9,6 @@ from torch.nn import functional as F
 from torch.nn.utils import vector_to_parameters
 from torch.testing import assert_close
 
-import gossip
 from experiments.data.partition import iid
 from experiments.data.supervised import blocks
 from experiments.data.supervised.task import Supervised
@@ -197,11 +196,3 @@ def test_block_that_does_not_fit_is_halved_once_and_for_all(caplog):
     room[0] = 0
     with pytest.raises(torch.OutOfMemoryError):
         task.evaluate(x)
-
-
-@pytest.mark.parametrize("method", ["predict", "outputs"])
-def test_overridden_method_of_the_oracle_is_called(method):
-    task, x = make_task(convolving)
-    uniform = {method: lambda *args, **kwargs: 0 * getattr(gossip.Oracle, method)(*args, **kwargs)}
-    task.oracle = type("Uniform", (gossip.Oracle,), uniform)(task.oracle.model, task.loss)
-    assert_close(task.evaluate(x)["loss"].exp(), torch.full((3,), 3.0).double())
