@@ -219,3 +219,8 @@ def test_a_graph_is_evaluated_on_its_training_nodes():
     options = QUIET | {"n": 1, "graph": "complete"}
     result = experiments.run(task="karate", evaluate_train=True, evaluate_with=plain_loss, **options)
     assert result["eval/average/train_loss"] == pytest.approx(result["eval/average/plain_loss"], 1e-5)
+
+
+def test_training_samples_of_a_stream_cannot_be_evaluated():
+    with pytest.raises(ValueError, match="evaluate_train needs .* not a stream"):
+        experiments.run(make_model, lambda: zip(*DATA[0]), DATA[1], evaluate_train=True, **QUIET | {"partition": "iid"})
