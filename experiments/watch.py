@@ -98,7 +98,7 @@ def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[st
         if read_sweep_definition(folder) and (not_started or counts["killed"]):
             advice = f"to continue the sweep, repeat its command with {override}"
             if records.is_python_sweep(folder):
-                advice = "sweep the missing values, and compare both folders"
+                advice = f"to continue the sweep, repeat its call with resume={printable(folder)!r}"
             summary.append(f"nothing is running: {advice}")
     elif (seconds := remaining_seconds(runs, not_started + counts["killed"])) is not None:
         summary.append(f"about {duration(seconds)} left")

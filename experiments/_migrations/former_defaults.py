@@ -337,6 +337,12 @@ def list_stored(definition: Mapping[str, Any]) -> list[str]:
     return [name for name in FORMER_DEFAULTS if isinstance(names, list) and name in names]
 
 
+def list_for_sweep(headers: Sequence[Mapping[str, Any]], definition: Mapping[str, Any]) -> list[str]:
+    """Return the names of the former defaults that a sweep keeps, according to its jobs' headers and its sweep.json."""
+    kept = {*find_for_sweep(headers), *list_stored(definition)}
+    return [name for name in FORMER_DEFAULTS if name in kept]
+
+
 def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterable[str]) -> RunConfig:
     """Return the config with the former defaults in `names`, except those that `overrides` (or their bare keys) set.
 

@@ -25,7 +25,7 @@ In the header of a run from Python:
 - `hidden_values` and `built_optimizer` [13], `changed_values` and `omitted_values` [14], and a task object's `model.data` and
   `model.split` [15], see `hidden_values`. `python` [13] is the version whose bytecode these hash.
 - `former_codes` [14], see `experiments._migrations.former_code`.
-- `labels` and `graph_name` [14], see `stated`; `sweep_point` [14] and `architecture` [15], see `sweep_point`.
+- `labels` and `graph_name` [14], see `stated`; `sweep_point` [14], its `values` [21] and `architecture` [15], see `sweep_point`.
 
 In the config:
 - `fitted.schedule_stretched` [7] of a run with a budget, see `experiments.config.budget`.

@@ -12,20 +12,28 @@ from experiments._words import ALIASES
 from experiments.api.late_binding import refuse_equal_values
 from experiments.config.limits import MOST_RUNS
 from experiments.config.validation.schema import KEYS
+from experiments.record.provenance import credentials
+from experiments.record.provenance.python_objects import describe_object
+from experiments.record.provenance.settings import dump, hash_text
 from experiments.record.provenance.stated import COMPONENTS, is_taken
-from experiments.record.provenance.sweep_point import SweepPoint
+from experiments.record.provenance.sweep_point import SweepPoint, list_positions
 
 Axis = str | tuple[str, ...]
 Grid = Mapping[Any, Any]  # an axis → its values
 
 
 class Point(NamedTuple):
-    """A run of a sweep: its arguments for `experiments.run`, a line for messages, its place on the axes, and their names."""
+    """A run of a sweep: its arguments for `experiments.run`, a line for messages, its place on the axes, and their names.
+
+    `name` is that of its folder, and `former` has the names of the former defaults that a continued sweep keeps.
+    """
 
     arguments: dict[str, Any]
     title: str
     position: SweepPoint
     labels: dict[str, Any]
+    name: str
+    former: Sequence[str] = ()
 
 
 class _Value(NamedTuple):
@@ -36,6 +44,7 @@ class _Value(NamedTuple):
     arguments: dict[str, Any]
     labels: dict[str, Any]
     title: str
+    digest: str
 
 
 def list_points(over: Grid | Sequence[Grid], common: Mapping[str, Any], sweep: str) -> list[Point]:
@@ -52,16 +61,33 @@ def list_points(over: Grid | Sequence[Grid], common: Mapping[str, Any], sweep: s
     axes_of_grids = [_read_grid(grid, common) for grid in grids]
     if sum(math.prod(map(len, axes)) for axes in axes_of_grids) > MOST_RUNS:
         raise ValueError(f"A sweep has at most {MOST_RUNS:,} runs, and over has more.")
+    names = map(str, itertools.count())
     return [
         Point(
             _merge_arguments(common, values),
             " ".join(value.title for value in values),
             _locate(values, sweep, number),
             {key: name for value in values for key, name in value.labels.items()},
+            next(names),
         )
         for number, axes in enumerate(axes_of_grids)
         for values in itertools.product(*axes)
     ]
+
+
+def list_covering(points: Sequence[Point]) -> list[Point]:
+    """Return points among which each value of each axis occurs, except plain seeds. They are far fewer than all."""
+    covering = []
+    covered: set[tuple[int, str, int]] = set()
+    for point in points:
+        positions = list_positions(point.position)
+        if point.position["seed_axis"] == ["seed"] and not point.position["seed_labels"]:
+            positions["seed"] = 0
+        values = {(point.position["cell"]["grid"], axis, position) for axis, position in positions.items()}
+        if not values <= covered:
+            covered |= values
+            covering.append(point)
+    return covering
 
 
 def _read_grid(grid: Grid, common: Mapping[str, Any]) -> list[list[_Value]]:
@@ -107,7 +133,8 @@ def _read_axis(axis: Axis, values: Any, label: str) -> list[_Value]:
         labels = {label: name} if isinstance(values, Mapping) else {}
         shown = labels or {key: _show(each, position) for key, each in arguments.items()}
         title = " ".join(f"{key}={each}" for key, each in shown.items())
-        read.append(_Value(keys, position, arguments, labels, title))
+        digest = hash_text(dump(credentials.hide(describe_object(labels or arguments))))
+        read.append(_Value(keys, position, arguments, labels, title, digest))
     refuse_equal_values({value.title: list(value.arguments.values()) for value in read})
     return read
 
@@ -141,13 +168,16 @@ def _merge_arguments(common: Mapping[str, Any], values: Sequence[_Value]) -> dic
 
 def _locate(values: Sequence[_Value], sweep: str, grid: int) -> SweepPoint:
     point = SweepPoint(sweep=sweep, cell={"grid": grid}, repetition=0, seed_axis=[], seed_labels=[])
+    digests = point["values"] = {}
     for value in values:
         if any(ALIASES.get(key, key) == "seed" for key in value.axis):
             given = value.arguments.get("labels")
             keys = [*value.labels, *(given if isinstance(given, Mapping) else ())]
             point["repetition"] = value.position
+            digests["seed"] = value.digest
             point["seed_axis"] = list(value.axis)
             point["seed_labels"] = [COMPONENTS.get(key, key) for key in keys]
         else:
             point["cell"][value.axis[0]] = value.position
+            digests[value.axis[0]] = value.digest
     return point

@@ -5,7 +5,7 @@ import shutil
 import tempfile
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -17,6 +17,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 
 import graphs
+from experiments._migrations import former_defaults
 from experiments._migrations.former_code import list_former_versions
 from experiments.api.algorithm_objects import build_algorithm, with_parts
 from experiments.api.call_hints import hint_on_errors
@@ -41,7 +42,7 @@ from experiments.config.cli.command_line import find_cause
 from experiments.config.options import compose_cached
 from experiments.config.recipe_rate import refuse_foreign_rate
 from experiments.config.resolving import resolve_config
-from experiments.config.resume import resuming
+from experiments.config.resume import resuming, stored_jobs
 from experiments.config.sweeps import wandb_sweeps
 from experiments.data.protocols import model_of, report_of
 from experiments.data.sampling.sources import Collate
@@ -51,7 +52,7 @@ from experiments.data.tasks import own
 from experiments.jobs.job import _print_note
 from experiments.jobs.job import run as run_job
 from experiments.jobs.notes import TuneAdvice, find_option_notes
-from experiments.record import records, tracking, wandb_agent
+from experiments.record import lock, records, tracking, wandb_agent
 from experiments.record.diagnostics.notes import Note, NoteLog
 from experiments.record.diagnostics.warning_capture import listen
 from experiments.record.provenance.data_files import watch_data_folders
@@ -193,6 +194,7 @@ class SweepJob(NamedTuple):
     folder: Path
     point: SweepPoint
     say: Callable[[str], object]  # takes the run's notes
+    former: Sequence[str]  # the names of the former defaults that the sweep keeps
 
 
 class Composed(NamedTuple):
@@ -207,8 +209,18 @@ class Composed(NamedTuple):
     foreign: list[str]
 
 
+class Described(NamedTuple):
+    """A call with its complete config, and with the objects and the header's fields for what a config cannot hold."""
+
+    composed: Composed
+    config: RunConfig
+    objects: dict[str, Any]
+    header: dict[str, Any]
+    parts: dict[str, Any]  # the user's objects that the header describes
+
+
 @_unwrap_hydra_errors()
-def compose_call(call: Call) -> Composed:
+def compose_call(call: Call, former: Sequence[str] = ()) -> Composed:
     """Check the arguments and compose the config. This reads no sample and builds no model, but calls a task's function."""
     call = read_call(call)
     given = list_given_keys(call)
@@ -221,31 +233,26 @@ def compose_call(call: Call) -> Composed:
 
     choices = {group: name for group, name in call.components.items() if isinstance(name, str)}
     all_options, foreign = _merge_options(call, choices)
-    config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call.nodes)
+    config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call.nodes, former)
     n = count_workers(config, call.algorithm) if call.n is None else call.n
     if call.maker is not None:
         call = replace(call, model=call.maker.make({**config, "n": n}))
         n = call.model.n if call.n is None else n
     if call.n is None and n != config["n"]:
         all_options["n"] = n
-        config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call.nodes)
+        config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call.nodes, former)
     call = replace(call, n=config["n"], labels=check_labels(call.labels, config))
     return Composed(call, config, objects, all_options, choices, given, foreign)
 
 
 @_unwrap_hydra_errors()
-@listen()  # the record also keeps the warnings that precede the job, such as those on the data
-@time_job()
-def run_call(call: Call, job: SweepJob | None = None) -> Result:
-    """Do what `run` does. As a `job` of a sweep, the run has no progress bar of its own."""
-    call, config, objects, all_options, choices, given, foreign = compose_call(call)
+def describe_call(call: Call, former: Sequence[str] = ()) -> Described:
+    """Compose the config, build the task and the algorithm if they come from objects, and describe these."""
+    call, config, objects, all_options, *_ = composed = compose_call(call, former)
     select_device(config)  # before the task is built, because a process keeps the first GPU that it uses
     _add_objects(call, config, objects)
-    config = _complete_config(call, config, objects, all_options)
+    config = _complete_config(call, config, objects, all_options, former)
 
-    given = [key for key in given if key not in foreign]
-    advice = _advise_on_tuning(call, all_options)
-    recipe = str(call.options.get("recipe", ""))
     parts = {"model": call.model, "loss": call.loss, "partition": call.partition, **_get_settings(call.data or {})}
     parts |= {"maker": call.maker.function} if call.maker else list_problem_functions(call.model)
     parts |= {group: function.maker.function for group, function in call.graph_functions.items()}
@@ -254,12 +261,28 @@ def run_call(call: Call, job: SweepJob | None = None) -> Result:
         header[LABELS] = call.labels
     if "topology" in objects:
         header[GRAPH_NAME] = name_graph(call.graph)
+    if former_codes := list_former_versions(config):
+        header[FORMER_CODES] = former_codes
+    return Described(composed, config, objects, header, parts)
+
+
+@_unwrap_hydra_errors()
+@listen()  # the record also keeps the warnings that precede the job, such as those on the data
+@time_job()
+def run_call(call: Call, job: SweepJob | None = None) -> Result:
+    """Do what `run` does. As a `job` of a sweep, the run has no progress bar of its own, and may continue in its folder."""
+    composed, config, objects, header, parts = describe_call(call, job.former if job else ())
+    call, _, _, all_options, choices, given, foreign = composed
+    given = [key for key in given if key not in foreign]
+    advice = _advise_on_tuning(call, all_options)
+    recipe = str(call.options.get("recipe", ""))
     if job is not None:
         header[SWEEP_POINT] = job.point
         if "model" in job.point["seed_axis"] and "task" in objects and (model := model_of(objects["task"])) is not None:
             header[ARCHITECTURE] = hash_architecture(model)
-    if former_codes := list_former_versions(config):
-        header[FORMER_CODES] = former_codes
+        if (job.folder / records.METRICS).exists():
+            with lock.hold(job.folder):  # a process of the interrupted sweep may still write there
+                config = stored_jobs.restart_job(config, records.read(job.folder))
     describe_changes = watch_objects(objects.get("algorithm"), parts)
     setup = build(config, objects)._replace(header=header, final_header=describe_changes)
     object_notes = _find_object_notes(call, config, objects.get("task"))
@@ -337,10 +360,12 @@ def _choose_lr(call: Call, config: RunConfig) -> float | None:
     return call.lr
 
 
-def _complete_config(call: Call, config: RunConfig, objects: dict[str, Any], options: Mapping[str, Any]) -> RunConfig:
-    """Add what depends on the objects: the run's length, the version of the code, and the defaults of a resumed run."""
+def _complete_config(
+    call: Call, config: RunConfig, objects: dict[str, Any], options: Mapping[str, Any], former: Sequence[str]
+) -> RunConfig:
+    """Add what depends on the objects: the run's length, the version of the code, and the defaults of a resumed run or sweep."""
     if call.options.keys() & _NEEDS_TASK:
-        converted: Mapping[str, Any] = _compose_run_config(options, objects, call.nodes)
+        converted: Mapping[str, Any] = _compose_run_config(options, objects, call.nodes, former)
         derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
         config.update(cast("RunConfig", {key: converted[key] for key in (*_NEEDS_TASK, *derived)}))
     if call.evaluate_with is not None:
@@ -350,7 +375,9 @@ def _complete_config(call: Call, config: RunConfig, objects: dict[str, Any], opt
     explicit_keys = [*call.options, *call.nodes]
     if "algorithm" in objects:
         explicit_keys.append("compressor")
-    config = resuming.keep_former_defaults(config, explicit_keys)
+    config = former_defaults.restore_defaults(
+        resuming.keep_former_defaults(config, explicit_keys), former, explicit_keys
+    )
     if "algorithm" in objects and config["algorithm"].get("rescale") is False:  # as in the resumed run
         objects["algorithm"] = without_default_rescale(objects["algorithm"])
     return config
@@ -518,11 +545,16 @@ def _warn_if_diverged(result: Result) -> None:
         log.warning("%s diverged: %s", name, result._record.reason.removeprefix("diverged: "))
 
 
-def _compose_run_config(options: Mapping[str, Any], objects: dict[str, Any], nodes: Mapping[str, Any]) -> RunConfig:
+def _compose_run_config(
+    options: Mapping[str, Any], objects: dict[str, Any], nodes: Mapping[str, Any], former: Sequence[str]
+) -> RunConfig:
     """Compose and resolve the config of `gossip-sgd train` with `options` as overrides."""
     overrides = [format_option(key, value) for key, value in options.items()]
-    config = resolve_config(with_nodes(compose_cached(tuple(overrides)), nodes), list(options), objects)
-    refuse_foreign_rate(config, list(options))
+    unresolved = with_nodes(compose_cached(tuple(overrides)), nodes)
+    former_defaults.keep_graph_seed(unresolved, former)
+    config = resolve_config(unresolved, list(options), objects, former=former)
+    if former_defaults.ANY_OPTIMIZER not in former:
+        refuse_foreign_rate(config, list(options))
     if config["launch"]["kind"] != "here":
         raise ValueError(
             "experiments.run supports only launch=here, because other processes cannot access a notebook's objects. Use "

@@ -14,9 +14,9 @@ import graphs
 from experiments._words import ALIASES
 from experiments.api.call_hints import hint_on_errors
 from experiments.api.python_call import Call
-from experiments.api.python_grid import Point
+from experiments.api.python_grid import Point, list_covering
 from experiments.api.result import Result
-from experiments.api.run import SweepJob, compose_call, run_call
+from experiments.api.run import Described, SweepJob, compose_call, describe_call, run_call
 from experiments.data.models import factories
 from experiments.data.supervised.custom_loss import load_loss
 from experiments.jobs import parcel
@@ -41,18 +41,10 @@ Outcomes = Generator[tuple[int, Outcome]]  # each with the index of its point, i
 def check_points(points: Sequence[Point]) -> bool:
     """Compose one run for each value of each axis, which is far faster than all combinations. Return their `progress`."""
     shows_progress = False
-    checked: set[tuple[int, str, int]] = set()
-    for point in points:
-        positions = dict(point.position["cell"])
-        if point.position["seed_axis"] != ["seed"] or point.position["seed_labels"]:
-            positions["seed"] = point.position["repetition"]
-        values = {(positions["grid"], axis, position) for axis, position in positions.items()}
-        if values <= checked:
-            continue
-        checked |= values
+    for point in list_covering(points):
         try:
             with hint_on_errors(point.arguments):
-                call, config, *_ = compose_call(_make_call(point))
+                call, config, *_ = compose_call(_make_call(point), point.former)
             shows_progress |= bool(config["progress"])
             if isinstance(call.model, str):
                 factories._resolve(call.model)
@@ -93,9 +85,15 @@ def _make_call(point: Point) -> Call:
     return Call(**{name: options.pop(name) for name in names if name in options}, options=options, labels=point.labels)
 
 
+def describe_point(point: Point) -> Described:
+    """Return the config and the objects that the point's run would have."""
+    with hint_on_errors(point.arguments):
+        return describe_call(_make_call(point), point.former)
+
+
 def run_points(points: Sequence[Point], root: Path, processes: int) -> Outcomes:
-    """Return an iterator that records point k in the subfolder k of `root`. Closing it ends the processes."""
-    if processes == 1:
+    """Return an iterator that records each point in its subfolder of `root`. Closing it ends the processes."""
+    if processes <= 1:
         return _run_here(points, root)
     try:  # each process gets all points once, so that large data are not copied for every run
         packed, known = parcel.pack(points)
@@ -104,11 +102,13 @@ def run_points(points: Sequence[Point], root: Path, processes: int) -> Outcomes:
     return _run_in_pool(points, root, processes, packed, known)
 
 
-def _run_point(point: Point, folder: Path, is_copy: bool = False) -> Outcome:
+def _run_point(point: Point, root: Path, is_copy: bool = False) -> Outcome:
     notes: list[str] = []
     try:
         with hint_on_errors(point.arguments):
-            result = run_call(_make_call(point), SweepJob(folder, point.position, notes.append))
+            result = run_call(
+                _make_call(point), SweepJob(root / point.name, point.position, notes.append, point.former)
+            )
     except Exception as error:
         status = "incompatible" if isinstance(error, gossip.Incompatible) else "failed"
         return Outcome(None, notes, traceback.format_exc(), status)
@@ -120,7 +120,7 @@ def _run_point(point: Point, folder: Path, is_copy: bool = False) -> Outcome:
 
 def _run_here(points: Sequence[Point], root: Path) -> Outcomes:
     for index, point in enumerate(points):
-        yield index, _run_point(point, root / str(index))
+        yield index, _run_point(point, root)
 
 
 def _run_in_pool(points: Sequence[Point], root: Path, processes: int, packed: bytes, known: list[Any]) -> Outcomes:
@@ -159,7 +159,7 @@ def _receive(packed: bytes, device: str) -> None:
 def _run_received(index: int, root: Path) -> bytes:
     points, known, caller, notes = _received
     with caller.watch_generators(notes.append):
-        outcome = _run_point(points[index], root / str(index), is_copy=True)
+        outcome = _run_point(points[index], root, is_copy=True)
     outcome.notes.extend(notes)
     notes.clear()
     try:

@@ -55,13 +55,17 @@ class Results(AttributeHints, list[Result]):
         return None
 
 
-def collect_results(outcomes: Outcomes, points: Sequence[Point], root: Path, progress: bool) -> Results:
-    """Wait for all runs under one progress bar. Print each note once, and raise RuntimeError if all runs fail."""
-    results: dict[int, Result] = {}
+def collect_results(
+    outcomes: Outcomes, points: Sequence[Point], root: Path, progress: bool, reused: Mapping[int, Result]
+) -> Results:
+    """Wait for the runs that are not `reused`, under one bar. Print each note once, and raise RuntimeError if all runs fail."""
+    results = dict(reused)
+    waiting = [index for index in range(len(points)) if index not in reused]
     errors: dict[int, str] = {}
     said = set()
-    with open_bar(total=len(points), desc="sweep", unit="run", disable=not progress) as bar:
-        for index, outcome in outcomes:
+    with open_bar(total=len(points), initial=len(reused), desc="sweep", unit="run", disable=not progress) as bar:
+        for number, outcome in outcomes:
+            index = waiting[number]
             for note in outcome.notes:
                 if note not in said:
                     said.add(note)
@@ -69,14 +73,14 @@ def collect_results(outcomes: Outcomes, points: Sequence[Point], root: Path, pro
             if outcome.result is None:
                 errors[index] = f"{points[index].title}: {outcome.error}"
                 log.warning("The run with %s has failed: %s", points[index].title, records.last_line(outcome.error))
-                _record_failure(root / str(index), outcome)
+                _record_failure(root / points[index].name, outcome)
             else:
                 results[index] = outcome.result
                 _warn_if_diverged(outcome.result)
             bar.update()
     if not results:
         raise RuntimeError(f"All {len(points)} runs have failed. The first was {errors[0]}")
-    failures = {root / str(index): errors[index] for index in sorted(errors)}
+    failures = {root / points[index].name: errors[index] for index in sorted(errors)}
     return Results([results[index] for index in sorted(results)], root, failures)
 
 
@@ -85,7 +89,7 @@ def _record_failure(folder: Path, outcome: Outcome) -> None:
     status: dict[str, Any] = {"status": outcome.status, "reason": outcome.error, "planned": None}
     with contextlib.suppress(OSError, ValueError):  # it may have no record
         run = records.read(folder)
-        if run.status["status"] not in ("running", "unknown"):
+        if run.header and run.status["status"] not in ("running", "unknown"):
             return
         status |= {"planned": run.status["planned"], "notes": [note._to_json() for note in run.notes]}
     with contextlib.suppress(OSError):  # the other runs go on, and `failures` has the error

@@ -52,6 +52,23 @@ runs = sweep(model, over={{"seed": range({runs})}}, rounds={rounds}, n_jobs={n_j
 assert not runs.failures, runs.failures
 print(time.perf_counter() - began)
 """
+RESUMED = """
+from statistics import median
+
+options |= dict(rounds=50, over={"algorithm": ["dpsgd", "adpsgd"], "lr": [0.03, 0.1], "seed": range(50)})
+folder = experiments.sweep(model, **options).folder
+
+
+def measure(function):
+    began = time.process_time()
+    function()
+    return time.process_time() - began
+
+
+calls = lambda: experiments.sweep(model, **options, resume=folder), lambda: experiments.load(folder)
+times = [list(map(measure, calls)) for _ in range(6)][1:]  # the first pair imports
+print(median(resumed / loaded for resumed, loaded in times))
+"""
 KEPT = """
 import gc, psutil
 from torch.utils.data import TensorDataset
@@ -101,6 +118,10 @@ def compare_processes() -> Row:
     return at_most(figure, "n_jobs=1", two / one, 0.7, f"{two:.1f} against {one:.1f} s")
 
 
+def compare_resume_with_load() -> Row:
+    return at_most("a resumed sweep of 200 finished runs", "load of its folder", measure(RESUMED), 2, "processor time")
+
+
 def measure_kept_memory(tree: Path = ROOT) -> Iterator[Row]:
     for name, train in {"arrays": "(x.numpy(), y.numpy())", "a TensorDataset": "TensorDataset(x, y)"}.items():
         copies = measure(KEPT.format(train=train, runs=RUNS), tree)
@@ -112,4 +133,5 @@ def rows() -> Iterator[Row]:
     """The part of the table about runs and sweeps from Python."""
     yield from compare_with_release()
     yield compare_processes()
+    yield compare_resume_with_load()
     yield from measure_kept_memory()

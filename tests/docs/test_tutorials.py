@@ -77,11 +77,10 @@ def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
     assert names["right"].lines
 
     exec(code.partition("choco =")[0], names)  # the next day's data and model
-    more = blocks(TEXT["own-data"])[2].replace("rounds=300, n_jobs=-1", "rounds=1, progress=False")
-    *lines, last = more.replace("[3, 4]", "[3]").splitlines()
-    exec("\n".join(lines), names)
-    assert [row["runs"] for row in eval(last, names).rows] == [2] * 4
-    assert set(names["frame"]["optimizer.lr"]) == {0.1, 0.3}
+    more = blocks(TEXT["own-data"])[2].replace("rounds=300", "rounds=1, progress=False")
+    exec(more.replace("range(5)", "range(2)"), names)
+    assert [row["runs"] for row in eval("experiments.compare(study, tuned='lr', figure=False)", names).rows] == [2] * 4
+    assert set(eval("experiments.load(study)", names)["optimizer.lr"]) == {0.1, 0.3}
 
     exec(blocks(TEXT["own-data"])[3].replace("rounds=300", "rounds=1, progress=False"), names)
     assert "dpsgd unlike" in str(names["rings"])

@@ -314,7 +314,7 @@ def test_advice_on_a_sweep_from_python_names_no_command_and_works():
     shutil.rmtree(runs[1].folder)
     said = []
     watch.main([str(folder)], said.append)
-    assert "nothing is running: sweep the missing values" in "".join(said)
+    assert "nothing is running: to continue the sweep, repeat its call with resume=" in "".join(said)
 
 
 Weight = Enum("Weight", ["light", "strong"])

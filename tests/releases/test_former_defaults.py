@@ -6,7 +6,9 @@ import shutil
 import pytest
 import torch
 
+import experiments
 import gossip
+import graphs
 from experiments import export
 from experiments._migrations import upgrade
 from experiments.compare import compare
@@ -44,6 +46,17 @@ def test_extended_sweep_keeps_old_defaults(name, here, tmp_path):
     for folder in records.find(tmp_path / "sweep"):
         assert_as_expected(folder, expected)
     assert [len(runs) for runs in compare(tmp_path / "sweep").members.values()] == [2] * len(stored)
+
+
+@pytest.mark.integration
+def test_extended_sweep_from_python_keeps_its_one_graph(tmp_path):
+    """0.21.0 has stored this call with the seed 1."""
+    extract(former_runs.FOLDER / "one_graph_in_python.tar.xz", tmp_path)
+    options = {"task": "quadratic", "graph": "erdos_renyi", "p": 0.6, "n": 4, "rounds": 2, "dtype": "float64"}
+    runs = experiments.sweep(over={"seed": [1, 2]}, resume=tmp_path, progress=False, **options)
+    assert [run._record.header["format"] for run in runs] == [20, records.FORMAT]
+    assert {run._record.header["topology"] for run in runs} == {graphs.erdos_renyi(4, 0.6, seed=0).digest}
+    assert [len(members) for members in compare(tmp_path).members.values()] == [2]
 
 
 @pytest.mark.integration

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from experiments.config.sweeps.sweep import _warn_of_corrections
+from experiments.config.sweeps.sweep import warn_of_corrections
 from experiments.tuning.halving import Tuner
 from tests.releases.checkpoints.archive import extract
 from tests.releases.one_hot import identify, train
@@ -43,8 +43,8 @@ def test_search_repeats_only_the_affected_trials():
 
 def test_continued_sweep_warns_once_a_new_job_has_found_one_hot_rows():
     Path("run").rename("sweep/1")
-    assert not _warn_of_corrections(Path("sweep"))
+    assert not warn_of_corrections(Path("sweep"))
     train(rounds=1, seed=0, folder="sweep")
     with pytest.warns(UserWarning, match="one-hot rows"):
-        said = _warn_of_corrections(Path("sweep"))
-    assert not _warn_of_corrections(Path("sweep"), said)
+        said = warn_of_corrections(Path("sweep"))
+    assert not warn_of_corrections(Path("sweep"), said)

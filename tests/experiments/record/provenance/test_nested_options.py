@@ -8,7 +8,7 @@ import pytest
 from experiments import load
 from experiments.compare import compare
 from experiments.config.options import make_config
-from experiments.config.resume import resuming
+from experiments.config.resume import stored_jobs
 from experiments.record import records
 from experiments.record.provenance.identity import compute_identity
 from experiments.record.provenance.roles import OUTPUT, OUTPUT_OF_ANY_CONFIG
@@ -116,7 +116,7 @@ def test_sweep_goes_on_with_another_value_and_names_it(here):
         "hydra.sweep.dir=sweep",
     ]
     here(*options, "seed=0")
-    with mock.patch.object(resuming.log, "warning") as warning:
+    with mock.patch.object(stored_jobs.log, "warning") as warning:
         here(*options, "seed=0,1", "algorithm.track=true")
     assert "algorithm.track=False, which is kept" in str(warning.call_args_list)
     assert [records.read(f"sweep/{job}").config["algorithm"]["track"] for job in (0, 1)] == [False, True]
