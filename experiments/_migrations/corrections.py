@@ -450,6 +450,11 @@ def _may_have_mixed_up_rows(config: Config) -> bool:
     return bool(class_of(config.get("task"))) and is_user_code(config["task"]) and (has_processes or has_own_steps)
 
 
+def _may_take_statistics_in_method(config: Config) -> bool:
+    has_model = _get_part(config, "task").get("model") is not None
+    return has_model and not _is_built_in(_get_part(config, "algorithm")) and may_have_batchnorm(config)
+
+
 def _subclasses_walk(config: Config) -> bool:
     algorithm = _get_part(config, "algorithm")
     return is_walk(algorithm) and not _is_built_in(algorithm) and not config.get("count_idle")
@@ -537,6 +542,8 @@ CORRECTIONS = (
     Correction(16, "defaults in GraphML files", lambda c: _reads_graph_file(c, ".graphml")),
     Correction(16, "invisible edges in DOT files", lambda c: _reads_graph_file(c, ".dot", ".gv")),
     Correction(16, "the idle workers of a random walk's subclass", _subclasses_walk),
+    Correction(17, "the lead of a live loop that reads its progress", _is_live_loop),
+    Correction(17, "BatchNorm's statistics under a Method", _may_take_statistics_in_method),
 )
 
 
