@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip.clocks.gradient import BatchGradient
 from gossip.devices import CPU, upload
 from gossip.method._calls import Call
 from gossip.method._metrics import NotStarted, fill_with_nan
@@ -369,7 +368,7 @@ class Step(AttributeHints):
         return x.to(self._state.x.dtype)
 
     def _expect_gradient(self, rows: Sequence[int], is_at_model: bool) -> None:
-        if isinstance(self._batch.grad, BatchGradient):
+        if hasattr(self._batch.grad, "expect"):  # the `BatchGradient` of a simulation
             self._batch.grad.expect(rows, is_at_model)
 
     def _grad(self, x: Tensor, is_at_model: bool) -> Tensor:
