@@ -19,6 +19,7 @@ In the header, where modules are those of `experiments.record.provenance`:
   optimizer or scheduler, and defaults that are flags or texts are from [17].
 - `problem` [18] of a `gossip.Problem`: a hash of `x0`, the `eps` of its dtype, and the L2 and L1 weights of any `penalty` [20].
 - `sampling` [20], see `experiments.record.provenance.sampling`.
+- `masked_values` [21], see the module of that name.
 - `mean_rounds` [18] of a `Recorder` under the live clock: whether its rounds count the mean steps, and not those of rank 0.
 
 In the header of a run from Python:
@@ -31,6 +32,8 @@ In the config:
 - `fitted.schedule_stretched` [7] of a run with a budget, see `experiments.config.budget`.
 - `higher_is_better` and `lower_is_better` [10], which `eval/best/…` and `eval/worst/…` follow. In earlier formats, only the end
   of a metric's name decides.
+- `before_resume` [21], see `experiments.config.resume.changed_options`. Earlier runs have only a note on such changes.
+- `_credentials_` [21], the options that have read a credential. Earlier formats have their values unmasked.
 - The values of NumPy scalars [15], except in a task's model, loss and partition. Earlier formats have only their type.
 
 In the evaluations:
@@ -38,6 +41,7 @@ In the evaluations:
 - `extra_evaluation` [12], which is 1 in those that only `evaluate_also` has asked for.
 - `eval_distance` [12] in `workers.jsonl`, see `experiments.record.workers`.
 - `exchanges` and `gradients` [17], see `experiments.record.metrics`.
+- `penalized_loss` [21] of a `Problem` under a penalty, if it has no `suboptimality`.
 - `busiest` and `missing/workers` [19]. In earlier formats, the traffic is the mean of the present workers.
 - In those of a `Recorder` [19]: `restored`, which is 1 if the loop has loaded and tested that earlier state, and after `finish`
   `live/final_rounds`, which is 1 if it has evaluated since. `done` in `run.json` counts its steps after the last row too.

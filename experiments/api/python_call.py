@@ -45,6 +45,10 @@ class DefaultRounds(int):
     """Marks the default of `rounds`. With a budget, the warm-up is scaled relative to `rounds` only if the caller passed it."""
 
 
+class DefaultPartition(str):
+    """Marks the default of `partition`, which a resumed run replaces by the stored one."""
+
+
 class _Default:
     """Marks an argument that was left out. None would set a user's config key of the same name to null."""
 
@@ -54,6 +58,7 @@ class _Default:
 
 DEFAULT: Any = _Default()
 DEFAULT_ROUNDS = DefaultRounds(300)
+DEFAULT_PARTITION = DefaultPartition("iid")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,7 +71,7 @@ class Call:
     algorithm: Any = None
     graph: Any = None
     n: int | None = None
-    partition: Any = "iid"
+    partition: Any = DEFAULT_PARTITION
     rounds: int = DEFAULT_ROUNDS
     optimizer: Any = None
     lr: float | None = None
@@ -334,7 +339,8 @@ def choose_defaults(call: Call) -> Call:
     _check_argument_types(algorithm, call.optimizer, call.partition)
     if not isinstance(algorithm, str) and algorithm.needs_asynchronous_clock is True and "clock" not in call.nodes:
         options = {"clock": "asynchronous", **options}
-    return replace(call, algorithm=algorithm, graph=graph, options=options)
+    partition = str(call.partition) if isinstance(call.partition, DefaultPartition) else call.partition
+    return replace(call, algorithm=algorithm, graph=graph, partition=partition, options=options)
 
 
 def assign_workers(call: Call, graph_size: int | None) -> Call:

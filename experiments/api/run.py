@@ -26,6 +26,7 @@ from experiments.api.graph_size import count_workers
 from experiments.api.object_nodes import with_nodes
 from experiments.api.python_call import (
     DEFAULT,
+    DEFAULT_PARTITION,
     DEFAULT_ROUNDS,
     Call,
     DefaultRounds,
@@ -37,6 +38,7 @@ from experiments.api.python_call import (
     read_call,
 )
 from experiments.api.result import Result
+from experiments.api.resumed_call import list_fixed_groups, read_stored_options, with_stored_arguments, with_stored_task
 from experiments.config import code_version, epochs, task_loss
 from experiments.config.cli.command_line import find_cause
 from experiments.config.options import compose_cached
@@ -105,7 +107,7 @@ def run(
     algorithm: Any = None,
     graph: Any = None,
     n: int | None = None,
-    partition: Any = "iid",
+    partition: Any = DEFAULT_PARTITION,
     rounds: int = DEFAULT_ROUNDS,
     optimizer: Any = None,
     lr: float | None = None,
@@ -170,6 +172,8 @@ def run(
     - Hardware: ``device="cpu", dtype="float32", precision="full", compile=False``.
     - Output: ``progress=True, track="off", checkpoint_every=0, resume=None``.
 
+    With `resume`, the options of the training default to those of the stored run. Objects must be passed again.
+
     Raises ValueError if an argument is invalid. A run that diverges logs a warning, and keeps its last recorded metrics.
 
     >>> x = torch.randn(80, 4)
@@ -222,25 +226,28 @@ class Described(NamedTuple):
 @_unwrap_hydra_errors()
 def compose_call(call: Call, former: Sequence[str] = ()) -> Composed:
     """Check the arguments and compose the config. This reads no sample and builds no model, but calls a task's function."""
-    call = read_call(call)
+    stored = read_stored_options(call)
+    call = read_call(with_stored_task(call, stored))
     given = list_given_keys(call)
-    call = choose_defaults(call)
+    call = choose_defaults(with_stored_arguments(call, stored))
     objects = {} if "topology" in call.graph_functions else _build_graph(call.graph)
     call = assign_workers(call, objects["schedule"].n if objects else None)
+    if call.n is None:
+        call = replace(call, n=stored.get("n"))
     if call.graph_functions:
         objects[FUNCTIONS] = {group: function.make_target() for group, function in call.graph_functions.items()}
     check_call(call)
 
     choices = {group: name for group, name in call.components.items() if isinstance(name, str)}
     all_options, foreign = _merge_options(call, choices)
-    config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call.nodes, former)
+    config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call, former)
     n = count_workers(config, call.algorithm) if call.n is None else call.n
     if call.maker is not None:
         call = replace(call, model=call.maker.make({**config, "n": n}))
         n = call.model.n if call.n is None else n
     if call.n is None and n != config["n"]:
         all_options["n"] = n
-        config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call.nodes, former)
+        config = _compose_run_config(all_options | dict.fromkeys(_NEEDS_TASK), objects, call, former)
     call = replace(call, n=config["n"], labels=check_labels(call.labels, config))
     return Composed(call, config, objects, all_options, choices, given, foreign)
 
@@ -365,7 +372,7 @@ def _complete_config(
 ) -> RunConfig:
     """Add what depends on the objects: the run's length, the version of the code, and the defaults of a resumed run or sweep."""
     if call.options.keys() & _NEEDS_TASK:
-        converted: Mapping[str, Any] = _compose_run_config(options, objects, call.nodes, former)
+        converted: Mapping[str, Any] = _compose_run_config(options, objects, call, former)
         derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
         config.update(cast("RunConfig", {key: converted[key] for key in (*_NEEDS_TASK, *derived)}))
     if call.evaluate_with is not None:
@@ -546,13 +553,13 @@ def _warn_if_diverged(result: Result) -> None:
 
 
 def _compose_run_config(
-    options: Mapping[str, Any], objects: dict[str, Any], nodes: Mapping[str, Any], former: Sequence[str]
+    options: Mapping[str, Any], objects: dict[str, Any], call: Call, former: Sequence[str]
 ) -> RunConfig:
     """Compose and resolve the config of `gossip-sgd train` with `options` as overrides."""
     overrides = [format_option(key, value) for key, value in options.items()]
-    unresolved = with_nodes(compose_cached(tuple(overrides)), nodes)
+    unresolved = with_nodes(compose_cached(tuple(overrides)), call.nodes)
     former_defaults.keep_graph_seed(unresolved, former)
-    config = resolve_config(unresolved, list(options), objects, former=former)
+    config = resolve_config(unresolved, [*options, *list_fixed_groups(call)], objects, former=former)
     if former_defaults.ANY_OPTIMIZER not in former:
         refuse_foreign_rate(config, list(options))
     if config["launch"]["kind"] != "here":

@@ -76,7 +76,8 @@ that its optimizer was built with. A run has `python`, the version on which the 
 `frozendict` is a tagged tuple. Some random schedules draw other rounds of the same law, so `schedule` digests those.
 
 Version 21 added `gradient_paths` to the command's runs with a model: the faster paths that the first process has `checked`
-against the loop, and those that it has `dropped`, with the reasons. Without it, a resumed run checks its path anew.
+against the loop, and those that it has `dropped`, with the reasons. Without it, a resumed run checks its path anew. Its `run` has
+`before_resume`, and `_credentials_` if options have read a credential.
 
 The note of `rotation.py` has its own version. Version 2 added that field and `inode`, which is unknown in version 1.
 """

@@ -87,7 +87,7 @@ class _Keeper:
         for units in ALTERNATIVES:
             if any(key in self._given and options.get(key) is not None for key in units):
                 self._given.update(units)
-        if _CODE_DIGEST.fullmatch(str(stored.get("code"))):  # it is computed anew, unlike a label
+        if not is_code_label(stored.get("code")):
             self._given.add("code")
         if (options.get("attack") or {}).get("count") is not None:
             self._given.add("attack.workers")
@@ -131,8 +131,7 @@ class _Keeper:
             return self._keep_entries(key, node, file, stored)
         default_choice = _read_choice(group, default)[0] if "." in key else _load_file("", "train")["defaults"][group]
         is_default = choice == default_choice or self._has_preset or _FOLLOWS.get(group) in self._given
-        copies = [self.stored.get(other) for other in _GROUPS if other != key]  # they are judged by themselves
-        is_plain = _is_plain(key, _without(stored, copies), self.stored)
+        is_plain = _is_plain(key, _without_copies(key, stored, self.stored), self.stored)
         if node == stored or key in self._given or not is_default or not is_plain:
             return node
         if not stored or not isinstance(stored, dict):
@@ -201,16 +200,24 @@ def _is_plain(key: str, value: Any, stored: Mapping[str, Any]) -> bool:
     return not any(find_stored_code(options, {}))
 
 
-def _without(node: Any, parts: Sequence[Any]) -> Any:
+def _without_copies(key: str, node: Any, stored: Mapping[str, Any]) -> Any:
+    """Return a group's node without the copies of other groups, which are judged by themselves."""
     if not isinstance(node, Mapping):
         return node
-    return {name: _without(each, parts) for name, each in node.items() if each not in parts}
+    copies = [stored.get(group) for group in _GROUPS if group != key]
+    return {name: _without_copies(key, each, stored) for name, each in node.items() if each not in copies}
+
+
+def is_code_label(code: object) -> bool:
+    """Return whether the user has set a stored `code`. Otherwise it is a digest, which each run computes anew."""
+    return isinstance(code, str) and not _CODE_DIGEST.fullmatch(code)
 
 
 def name_choice(group: str, stored: Mapping[str, Any]) -> str | None:
     """Return the built-in choice that a stored config has in a group, or None."""
-    name, file = _read_choice(group, stored.get(group), is_trusted=False)
-    return name if file else None
+    node = stored.get(group)
+    name, file = _read_choice(group, node, is_trusted=False)
+    return name if file and _is_plain(group, _without_copies(group, node, stored), stored) else None
 
 
 def name_choices(
@@ -240,8 +247,9 @@ def keep_fault_rounds(config: RunConfig, stored: Mapping[str, Any]) -> RunConfig
 def with_fault_rounds(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a config in which each fault without a time has the round in which it takes place."""
     config = {**config, "faults": copy.deepcopy(config.get("faults"))}
-    for event in filter(_is_untimed, _list_events(config)):
-        event["round"] = config["rounds"] // 2
+    for event in _list_events(config):
+        if _is_untimed(event):
+            event["round"] = config["rounds"] // 2
     return config
 
 

@@ -3,8 +3,11 @@
 import shutil
 
 import pytest
+import torch
 
 import experiments
+import gossip
+import graphs
 from experiments import train
 from experiments.config.options import compose_cached, make_config
 from experiments.config.resolving import resolve_nominal
@@ -180,3 +183,55 @@ def test_the_choices_of_a_record_name_the_kept_files(tmp_path):
     defaults = {"topology": "ring", "weights": "auto", "optimizer": "sgd", "algorithm": "dpsgd", "cost": "none"}
     kept = {"topology": "torus", "optimizer": "momentum", "algorithm": "adpsgd"}
     assert resuming.keep_choices(config, defaults, []) == defaults | kept
+
+
+def make_problem(n=3, scale=1.0):
+    return gossip.Problem(lambda x, i: (x - scale * i**2).square().sum() / 2, n, [0.0])
+
+
+X = torch.arange(96.0).view(32, 3).sin()
+DATA = X, X.argmax(1)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("repeated", "omitted"),
+    [
+        (
+            {},
+            {"task": "quadratic", "n": 4, "algorithm": "adpsgd", "graph": "star", "cost": "stragglers", "code": "mine"},
+        ),
+        ({"model": make_problem}, {"n": 4, "scale": 2.0, "graph": "path", "algorithm": "choco", "compressor": "sign"}),
+        (
+            {"model": make_problem(4), "graph": graphs.star(4)},
+            {"schedule": "pairwise", "faults": gossip.faults.Drop(0.3)},
+        ),
+        (
+            {"model": "logreg", "train": DATA, "test": DATA, "algorithm": gossip.DPSGD()},
+            {"n": 2, "partition": "sorted", "batch": 4, "local_epochs": 0.5, "validation": 0.2, "lr": 0.3},
+        ),
+    ],
+    ids=["names", "function", "objects", "data"],
+)
+def test_python_keeps_the_arguments_that_it_leaves_out(repeated, omitted, tmp_path):
+    options = repeated | {"folder": tmp_path, "progress": False}
+    whole = experiments.run(rounds=4, **options, **omitted)
+    first = experiments.run(rounds=2, checkpoint_every=2, **options, **omitted)
+    resumed = experiments.run(rounds=4, resume=first.folder, **options)
+    assert find_differences(whole.config, resumed.config) == {}
+    assert resumed.models.equal(whole.models)
+
+
+@pytest.mark.integration
+def test_python_refuses_other_arguments_even_if_they_are_its_defaults(tmp_path):
+    options = {"task": "logistic", "folder": tmp_path, "progress": False}
+    stored = {"n": 4, "graph": "star", "partition": "sorted", "faults": gossip.faults.Drop(0.3)}
+    options |= {"resume": experiments.run(rounds=2, checkpoint_every=2, **stored, **options).folder, "rounds": 4}
+    for change in (
+        {"graph": "ring"},
+        {"graph": graphs.ring(4)},
+        {"partition": "iid"},
+        {"faults": gossip.faults.Drop(0.1)},
+    ):
+        with pytest.raises(ValueError, match="resume_average"):
+            experiments.run(**options, **change)
