@@ -49,6 +49,7 @@ class WorkerBuffers:
     sample_weights: Sequence[float] | None = None
     trainers: frozenset[int] | None = None
     model_workers: frozenset[int] | None = None
+    _turn = 0  # counts the starts and pauses of simulations
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -109,12 +110,10 @@ class WorkerBuffers:
             rows.paste(range(held), self._rows)
             self._rows = rows
 
-    def snapshot(self) -> tuple[list[int], BufferRows]:
-        """Return a copy of all workers' buffers, for `restore`."""
+    def _snapshot(self) -> tuple[list[int], BufferRows]:
         return self.workers, self._rows.copy(self.workers)
 
-    def restore(self, snapshot: tuple[list[int], BufferRows]) -> None:
-        """Undo all updates since a `snapshot`."""
+    def _restore(self, snapshot: tuple[list[int], BufferRows]) -> None:
         workers, rows = snapshot
         self._reset_rows(self._stepped.difference(workers))
         self._rows.paste(workers, rows)
@@ -128,6 +127,7 @@ class WorkerBuffers:
     def reset(self) -> None:
         """Reset every worker to the model's initial buffers."""
         self._reset_rows(self._stepped)
+        self._turn += 1
         self.trainers = None
         self.model_workers = None
 
@@ -142,11 +142,20 @@ class WorkerBuffers:
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
         """Discard all updates of the workers' buffers that happen inside the context."""
-        before = self.snapshot()
+        before = self._snapshot()
         try:
             yield
         finally:
-            self.restore(before)
+            self._restore(before)
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Mark a pause of a simulation. If another one uses these buffers meanwhile, this one gets its own back."""
+        before = self._snapshot()
+        turn = self._turn = self._turn + 1
+        yield
+        if turn != self._turn:
+            self._restore(before)
 
     def for_rows(self, rows: int) -> list[Buffers]:
         """Return buffers for `rows` models: the workers' own if there is one model per worker, otherwise their average."""

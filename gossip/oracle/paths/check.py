@@ -43,7 +43,9 @@ def run_and_compare(path: Path, loop: Loop, step: Step) -> tuple[Tensor, Finding
 
 
 def _judge(found: _Results, loop: Loop, step: Step) -> Finding:
-    precision = _find_precision(loop, step.x)
+    precision = step.profile.precision
+    if step.x.dtype == torch.float32 and not step.x.is_cpu:
+        precision = max(precision, _TF32)
     expected = _run(loop, step, 0.0)
     sizes = {name: _measure_norm(values) for name, values in expected.items()}
     if not math.isfinite(sum(sizes.values())):
@@ -64,12 +66,6 @@ def _judge(found: _Results, loop: Loop, step: Step) -> Finding:
         if is_wrong:
             return Finding(f"changes the {name} by {distances[name]:.2g} at a norm of {sizes[name]:.2g}", True)
     return Finding(None, is_conclusive=sizes["gradient"] > 0)
-
-
-def _find_precision(loop: Loop, x: Tensor) -> float:
-    """Return the largest relative error of one operation."""
-    precision = torch.finfo(loop.runner.autocast or x.dtype).eps
-    return _TF32 if x.dtype == torch.float32 and not x.is_cpu and precision < _TF32 else precision
 
 
 def _run(loop: Loop, step: Step, precision: float) -> _Results:

@@ -166,7 +166,11 @@ class Dispatcher:
             self.keep_to_loop(reason)
             _warn(f"The workers' gradients are computed in a loop from now on, because {reason}.")
             raise Unsupported(reason)
-        if finding.is_conclusive:
+        # Workers start from one model, at which a path that mixes up their parameters is right.
+        is_at_start = (
+            len(step.x) > 1 and self._unchecked_calls[path.label.name] == 1 and torch.equal(step.x[0], step.x[-1])
+        )
+        if finding.is_conclusive and not is_at_start:
             self.checked.add(path.label.name)
         return losses
 

@@ -27,6 +27,7 @@ class Profile(NamedTuple):
 
     nbytes: int  # the bytes saved for the backward pass
     tensors: int  # the number of tensors saved for the backward pass
+    precision: float  # the largest relative rounding error of their dtypes, which shows the model's own autocast
     draws: bool  # whether the forward pass uses torch's random numbers
     serial: bool  # whether other random numbers are used, whose order threads would change
     buffers: Buffers  # the buffers after the pass
@@ -43,8 +44,10 @@ def take_profile(runner: Runner, loss: Objective, x: Tensor, batch: Batch, buffe
 
 def _run_trial(runner: Runner, loss: Objective, x: Tensor, batch: Batch, buffers: Buffers) -> Profile:
     saved_bytes: dict[int, int] = {}
+    dtypes = {runner.autocast or x.dtype}
 
     def record_size(t: Tensor) -> Tensor:
+        dtypes.add(t.dtype)
         if t.layout == torch.strided:
             saved_bytes[t.data_ptr()] = t.nbytes
         return t.detach()
@@ -85,7 +88,10 @@ def _run_trial(runner: Runner, loss: Objective, x: Tensor, batch: Batch, buffers
     draws = not all(map(torch.equal, rng_before, rng_after_forward))
     writes_buffers = written.keys() != buffers.keys()
     nbytes = sum(saved_bytes.values())
-    return Profile(nbytes, len(saved_bytes), draws, serial, written, writes_buffers, bool(changed), reads.found)
+    precision = max(torch.finfo(dtype).eps for dtype in dtypes if dtype.is_floating_point)
+    return Profile(
+        nbytes, len(saved_bytes), precision, draws, serial, written, writes_buffers, bool(changed), reads.found
+    )
 
 
 def list_large(layout: Layout) -> list[int]:

@@ -31,7 +31,7 @@ class Step(NamedTuple):
     Attributes:
         x: (m, d), their parameters. `runner.layout.views(x[i])` gives worker i's by name.
         batch: their stacked inputs and targets (m, b, …).
-        keys: (m,) int64, each worker's seed for torch's generators. With None, the workers draw one after the other.
+        keys: (m,) int64, each worker's seed for `gossip.rng.seed_torch`. With None, the workers draw one after the other.
         buffers: copies of their buffers, which the path updates. The workers get them only if it succeeds.
         g: (m, d), room for the gradients.
         profile: what a trial pass has shown of the model.

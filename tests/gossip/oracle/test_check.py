@@ -2,6 +2,7 @@
 
 import copy
 import random
+import types
 
 import pytest
 import torch
@@ -134,6 +135,42 @@ def test_a_gradient_that_cancels_to_rounding_errors_keeps_its_path(inputs):
     g, _ = oracle(torch.zeros(M, 18), inputs, (torch.arange(30) % 3).expand(M, -1))
     assert g.abs().max() < 1e-6
     assert oracle.gradient_path.name == "closed form"
+
+
+def test_equal_models_do_not_hide_mixed_up_parameters(monkeypatch):
+    call = ClosedForm.__call__
+    monkeypatch.setattr(ClosedForm, "__call__", lambda path, step: call(path, step._replace(x=step.x[[0] * M])))
+    model = perceptron()
+    oracle = Oracle(model, F.cross_entropy)
+    x, *batch = draw(model)
+    oracle(x[[0] * M], *batch)
+    with pytest.warns(UserWarning, match="changes the gradient"):
+        oracle(x, *batch)
+
+
+class Mixed(nn.Sequential):
+    def forward(self, x):
+        with torch.autocast("cpu", torch.bfloat16):
+            return super().forward(x).float()
+
+
+def test_a_models_own_autocast_counts_as_rounding():
+    for seed in range(4):
+        torch.manual_seed(seed)
+        layers = (layer for _ in range(8) for layer in (nn.Linear(32, 32), nn.BatchNorm1d(32), nn.ReLU()))
+        oracle = Oracle(Mixed(*layers))
+        oracle(*draw(oracle.model, 16, (32,)))
+        assert (oracle.gradient_path.name, oracle.paths.profile.precision) == ("vmap", 2**-7)
+
+
+def test_a_script_may_change_buffers_between_records():
+    model = perceptron(nn.BatchNorm1d(8))
+    x, *batch = draw(model)
+    task = types.SimpleNamespace(oracle=Oracle(model), gradient=lambda x, *_: task.oracle(x, *batch))
+    for record in gossip.simulate(task, gossip.DPSGD(), graphs.ring(M), 3, x0=x, every=1):
+        if record.round == 2:
+            task.oracle.buffers.update([0], [{}])
+    assert [int(task.oracle.buffers[i]["1.num_batches_tracked"]) for i in (0, 1)] == [1, 3]
 
 
 def test_a_zero_gradient_proves_nothing(monkeypatch):
