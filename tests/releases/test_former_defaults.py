@@ -103,8 +103,9 @@ def test_legacy_run_keeps_batchnorm_pool_unless_overridden(here, tmp_path, capsy
     pooled, estimated = (torch.load(tmp_path / name) for name in ("pooled.pt", "estimated.pt"))
     torch.testing.assert_close(pooled, gossip.export(tmp_path / "sweep" / "0"))
     assert not all(torch.equal(pooled[key], estimated[key]) for key in pooled)
-    here(*words, "rounds=3", "resume=sweep/0", "batchnorm=estimate", "hydra.run.dir=resumed")
-    assert "batchnorm=pool before and estimate now" in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        here(*words, "rounds=3", "resume=sweep/0", "batchnorm=estimate", "hydra.run.dir=resumed")
+    assert "batchnorm=pool before and estimate now" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,11 @@ def test_a_study_or_recipe_in_a_config_loads_its_file_or_is_a_label(group, name,
         return make_config(replace_config_dir(["--config-dir", folder, *choice]))
 
     loaded = make_config([f"{group}={name}"])
-    assert compose("plain", f"{group}: {name}") == loaded
+    if group == "study":
+        with pytest.raises(ValueError, match="may be a label or the built-in study"):
+            compose("plain", f"{group}: {name}")
+    else:
+        assert compose("plain", f"{group}: {name}") == loaded
     assert compose("loading", f"{group}: {name}", f"override /{group}: {name}") == loaded
     assert compose("labelling", f"{group}: my_{name}") == make_config([]) | {group: f"my_{name}"}
 
