@@ -134,12 +134,14 @@ def _find_choice(group: str, node: Mapping[str, Any], chosen: str | None) -> tup
     files = {name: _load_file(group, name) for name in _list_choices(group)}
     files = {name: file for name, file in files.items() if _get_kind(file) == _get_kind(node)}
 
-    def distance(name: str) -> tuple[bool, int, int]:
+    def distance(name: str) -> tuple[bool, int, int, int]:
         file = files[name]
         keys = {*file, *file["defaults"]} - {"defaults"}
         values = flatten_config(node)
         changed_values = sum(value != values.get(key, value) for key, value in flatten_config(file).items())
-        return name != chosen, len(keys ^ node.keys()), changed_values
+        parts = [key for key in file if isinstance(file[key], Mapping) and isinstance(node.get(key), Mapping)]
+        lacking = sum(len(file[key].keys() - node[key].keys()) for key in parts)  # as in the links of another cost
+        return name != chosen, len(keys ^ node.keys()), lacking, changed_values
 
     name = min(files, key=distance, default=None)
     return (chosen, {}) if name is None else (name, files[name])
