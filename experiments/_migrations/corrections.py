@@ -218,6 +218,12 @@ def _routes_over_map(config: Config) -> bool:
     return class_of(links) == "routed" and any(".gml" in path or ".graphml" in path for path in paths)
 
 
+def _routes_graph_object(config: Config) -> bool:
+    links = _get_part(_get_part(config, "cost"), "links")
+    is_routed = class_of(links) == "routed" and isinstance(links.get("topology"), Mapping)
+    return is_routed and "kind" in _get_part(config, "topology")
+
+
 def _cost_chooses_all_reduce(config: Config) -> bool:
     if _get_part(config, "cost").get("average", "ring") == "ring":
         return False
@@ -544,6 +550,7 @@ CORRECTIONS = (
     Correction(16, "the idle workers of a random walk's subclass", _subclasses_walk),
     Correction(17, "the lead of a live loop that reads its progress", _is_live_loop),
     Correction(17, "BatchNorm's statistics under a Method", _may_take_statistics_in_method),
+    Correction(17, "the physical network of cost=routed with a graph object", _routes_graph_object),
 )
 
 

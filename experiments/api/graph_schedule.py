@@ -42,4 +42,5 @@ def add_graph(config: RunConfig, objects: dict[str, Any]) -> None:
     else:
         objects["schedule"] = build(schedule)
     config["weights"] = describe(config["weights"])
+    config["cost"] = describe(config["cost"])  # its physical network may be the topology
     config["topology"] = description

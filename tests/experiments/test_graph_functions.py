@@ -116,3 +116,24 @@ def test_rules_from_a_file_keep_their_names(tmp_path):
     assert "DPSGD, one_way, 6 workers" in runs[1].setup
     circulant = fit(graph=graphs.star(6), weights=lambda n: graphs.metropolis(graphs.ring(n)))
     assert "DPSGD, your function, 6 workers" in circulant.setup
+
+
+@pytest.mark.parametrize("length", [{}, {"budget": "simulated:1"}], ids=["rounds", "budget"])
+def test_routed_cost_takes_a_graph_object_or_function_as_its_network(length):
+    options = {"cost": "routed", "cost.links.latency": 0.1, **length}
+    star = graphs.star(6)
+    named = fit(graph="star", **options)
+    for graph in ({"graph": star}, {"graph": lambda: star}, {"graph": star, "weights": halved}):
+        result = fit(**graph, **options)
+        assert (result["round"], result["simulated"]) == (named["round"], named["simulated"])
+    with pytest.raises(ValueError, match="physical network, but graph is a mixing matrix"):
+        fit(graph=graphs.metropolis(star), **options)
+
+
+@pytest.mark.parametrize("graph", ["star", graphs.star(6)], ids=["name", "object"])
+def test_a_resume_that_leaves_out_the_routed_cost_keeps_it(graph, tmp_path):
+    cost = {"cost": "routed", "cost.links.latency": 0.1}
+    options = {"graph": graph, "scheduler": "constant", "folder": tmp_path}
+    half = fit(**options, **cost, budget="simulated:0.5", checkpoint_every=1)
+    resumed = fit(**options, budget="simulated:1", resume=half.folder)
+    assert resumed["simulated"] == pytest.approx(fit(**options, **cost, budget="simulated:1")["simulated"])
