@@ -90,6 +90,11 @@ def list_covering(points: Sequence[Point]) -> list[Point]:
     return covering
 
 
+def is_whole_rate(key: str, value: Any) -> bool:
+    """Return whether an argument is a learning rate that has two spellings, such as 1 and 1.0."""
+    return ALIASES.get(key, key) in ("lr", "optimizer.lr") and isinstance(value, int | float) and value % 1 == 0
+
+
 def _read_grid(grid: Grid, common: Mapping[str, Any]) -> list[list[_Value]]:
     keys = [key for axis in grid for key in _as_tuple(axis)]
     if () in grid or not all(isinstance(key, str) for key in keys):
@@ -133,7 +138,8 @@ def _read_axis(axis: Axis, values: Any, label: str) -> list[_Value]:
         labels = {label: name} if isinstance(values, Mapping) else {}
         shown = labels or {key: _show(each, position) for key, each in arguments.items()}
         title = " ".join(f"{key}={each}" for key, each in shown.items())
-        digest = hash_text(dump(credentials.hide(describe_object(labels or arguments))))
+        hashed = {key: float(each) if is_whole_rate(key, each) else each for key, each in arguments.items()}
+        digest = hash_text(dump(credentials.hide(describe_object(labels or hashed))))
         read.append(_Value(keys, position, arguments, labels, title, digest))
     refuse_equal_values({value.title: list(value.arguments.values()) for value in read})
     return read

@@ -8,7 +8,7 @@ from typing import Any
 
 from experiments._migrations.corrections import REVISION
 from experiments._migrations.former_defaults import list_for_sweep
-from experiments.api.python_grid import Point, list_covering
+from experiments.api.python_grid import Point, is_whole_rate, list_covering
 from experiments.api.run import Described
 from experiments.api.sweep_jobs import describe_point
 from experiments.config.resume import stored_jobs
@@ -42,6 +42,7 @@ def continue_points(points: Sequence[Point], root: Path) -> tuple[list[Point], d
     runs = [cache.read(file.parent) for file in sorted(root.glob(f"*/{records.METRICS}"))]
     headers = [run.header for run in runs if SWEEP_POINT in run.header]
     stored = {_name_place(run.header[SWEEP_POINT]): run for run in runs if SWEEP_POINT in run.header}
+    points = _keep_spelling_of_rates(points, runs)
     former = list_for_sweep(headers, records.read_sweep_definition(root))
     points = _keep_positions(points, [header[SWEEP_POINT] for header in headers])
     found = [stored.pop(_name_place(point.position), None) for point in points]
@@ -63,6 +64,20 @@ def continue_points(points: Sequence[Point], root: Path) -> tuple[list[Point], d
     if any(min(read_origin(header).revisions) < REVISION for header in headers):
         warn_of_corrections(root)
     return points, {index: run for index, run in kept.items() if run.complete or run.diverged}
+
+
+def _keep_spelling_of_rates(points: Sequence[Point], runs: Sequence[records.Run]) -> list[Point]:
+    """Write each learning rate as the stored runs have it. Records tell 1 from 1.0, which would split a row."""
+    stored = [(run.config.get("optimizer") or {}).get("lr") for run in runs if run.header]
+    rates = {rate: rate for rate in stored if isinstance(rate, int | float)}
+
+    def respell(key: str, value: Any) -> Any:
+        return rates.get(value, value) if is_whole_rate(key, value) else value
+
+    return [
+        point._replace(arguments={key: respell(key, value) for key, value in point.arguments.items()})
+        for point in points
+    ]
 
 
 def _name_place(point: SweepPoint) -> frozenset[tuple[str, int]]:

@@ -127,6 +127,14 @@ def test_new_values_anywhere_on_an_axis_train_only_their_own_runs(tmp_path):
     assert dict(pickle.loads(pickle.dumps(again[0]))) == dict(runs[0])
 
 
+@pytest.mark.parametrize(("before", "now"), [(1, 1.0), (1.0, 1)])
+def test_a_whole_rate_may_change_its_spelling(before, now, tmp_path):
+    first = sweep({"lr": [before], "seed": [0]}, folder=tmp_path)
+    runs = sweep({"lr": [0.1, now], "seed": [0, 1]}, resume=first.folder)
+    assert runs[2].folder == first[0].folder
+    assert [row["runs"] for row in experiments.compare(runs, figure=False).rows] == [2, 2]
+
+
 def test_an_argument_may_become_an_axis_and_a_temporary_folder_stays():
     runs = sweep({"lr": [0.1]}, folder=None, clip=1.0)
     runs = sweep({"lr": [0.1], "clip": [1.0, 2.0], "seed": range(2)}, folder=None, resume=runs.folder)
