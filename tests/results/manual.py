@@ -128,7 +128,8 @@ def with_compressors(case, names):
     for name in names:
         if not math.isnan(printed[name]):  # rounding decides the result of an unstable setting
             difference = accuracy(study.METHODS[name][0]._replace(gamma=gammas[name])) - exact
-            found[name] = difference, {"abs": 2.5, "rel": 0.6}
+            is_erratic = name.startswith(("signs", "top 3"))  # the page gives both spreads
+            found[name] = difference, {"abs": 5.0 if is_erratic else 2.5}
     return found
 
 
@@ -159,7 +160,7 @@ def of_fashion():
             row = partial(Row, "compressors", "Compressors", f"{model}, {optimizer}", data="fashion")
             yield row(partial(with_compressors, case, compressed))
             if case[:2] == ("MLP", "momentum"):
-                yield row(partial(with_compressors, case, ["signs in blocks"]), quick=True)
+                yield row(partial(with_compressors, case, ["2 bits"]), quick=True)
     for graph in topologies.GRAPHS:
         yield Row("compressors", "Graphs", graph, partial(on_graph, graph), graph == "ring", "fashion")
     for label, seed in (("the fastest", 0), ("the slowest", 4)):
