@@ -54,7 +54,11 @@ def check_no_broadcasting(name: str, function: Callable[..., Any], dtype: torch.
     targets = torch.tensor([0, 0, 1]).to(dtype)
     of_column = probe(function, outputs[:, None], targets, device)
     of_vector = probe(function, outputs, targets, device)
-    if of_column is not None and of_vector is not None and not math.isclose(of_column, of_vector, rel_tol=1e-5):
+    if of_column is None or of_vector is None or math.isclose(of_column, of_vector, rel_tol=1e-5):
+        return
+    # A function that is written for a column, as with targets[:, None], broadcasts the vector instead, and so ignores the order.
+    of_reversed = probe(function, outputs, targets.flip(0), device)
+    if of_reversed is None or not math.isclose(of_reversed, of_vector, rel_tol=1e-5):
         raise ValueError(
             f"{name} compares each output with every target, because outputs of shape (b, 1) broadcast against targets of "
             "shape (b,). Reshape the targets to (N, 1), or use outputs[:, 0] in the function."

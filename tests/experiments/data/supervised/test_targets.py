@@ -315,6 +315,15 @@ def test_broadcasting_gets_a_warning_and_a_ranking_loss_none(function, broadcast
     assert [f"{name} compares each output" in caplog.text for name in ("loss", "metric error")] == [broadcasts] * 2
 
 
+def test_own_function_of_a_column_is_refused_only_if_it_broadcasts(caplog):
+    for function in (lambda o, t: F.mse_loss(o, t.unsqueeze(1)), lambda o, t: (o[..., 0] - t).abs().mean()):
+        make_task(nn.Linear(5, 1), X[:, 0], function, metrics={"error": function})
+    assert not caplog.text
+    for function in (lambda o, t: (o - t).abs().mean(), lambda o, t: (o.flatten() - t + o - t).square().mean()):
+        with pytest.raises(ValueError, match="compares each output with every target"):
+            make_task(nn.Linear(5, 1), X[:, 0], function)
+
+
 @pytest.mark.parametrize("loss", [nn.MSELoss(), F.l1_loss, partial(F.huber_loss, delta=2.0), nn.PoissonNLLLoss()])
 def test_loss_of_torch_that_broadcasts_is_refused(loss, caplog):
     for model, targets in ((Net(1, torch.flatten), X[:, :1]), (nn.Linear(5, 3), X[:, :1]), (nn.Linear(5, 1), X[:, 0])):
