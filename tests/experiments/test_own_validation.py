@@ -13,6 +13,7 @@ from experiments import tune
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import own
+from experiments.record.reporting.setup import format_setup
 from gossip import checkpoint
 
 pytestmark = pytest.mark.integration
@@ -51,6 +52,7 @@ def test_samples_are_measured_change_no_model_and_resume(run, method):
     assert torch.equal(result.models, run().models)
     assert result[VAL_LOSS] == compute_loss(result.model)
     assert "30 validation samples" in result.report
+    assert "validation=" not in format_setup(result.config, {})
     half = run(validation=VALIDATION, checkpoint_every=2, stop="val_loss:9")
     assert half["round"] < 6
     assert run(validation=VALIDATION, resume=half.folder, stop=None)[VAL_LOSS] == pytest.approx(result[VAL_LOSS])
