@@ -23,7 +23,7 @@ def test_regressions_are_marked_according_to_goal_direction():
 
 def test_convolution_benchmark_variants_agree():
     ours, vectorised = engine.convolutions(2)
-    torch.testing.assert_close(ours()[1], vectorised()[0])
+    torch.testing.assert_close(ours(), vectorised())
 
 
 def test_benchmark_stub_transport_works_with_network():

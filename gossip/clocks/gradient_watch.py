@@ -1,6 +1,8 @@
 """Serves a user's gradient function that takes row i for worker i, and notices one that writes to its input."""
 
 import logging
+import sys
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +23,7 @@ TaskGradient = Callable[[Tensor, Tensor, Any], Any]  # (models, worker ids, step
 COMPARED_COLUMNS = 4096
 _PROPERTIES = [getattr(Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device")]
 _AUTOGRAD = torch.autograd.grad, torch.autograd.backward, Tensor.backward
+_ONE_BY_ONE = Tensor.__iter__, Tensor.unbind, Tensor.tolist, Tensor.__getitem__
 _WITHOUT_VALUES = Tensor.__len__, Tensor.size, Tensor.numel, Tensor.dim, *_PROPERTIES
 ROW_RULE = (
     "Rows of x may be missing or permuted, so index the data by `workers`, as in x - b[workers], and sum the workers' "
@@ -94,9 +97,9 @@ class GradientWatch:
     def takes_any_rows(self, reads: "Reads") -> bool:
         """Return whether the function suits missing rows, given what a call has done with `workers`.
 
-        A plain function that uses autograd does not, as torch's losses divide by the number of rows.
+        A plain function that differentiates several rows at once does not, as torch's losses divide by their number.
         """
-        return reads.was_read and (self._is_ours or self._is_method or not reads.uses_autograd)
+        return reads.was_read and (self._is_ours or self._is_method or not reads.joins_rows)
 
     def _check_input(self, x: Tensor, before: Tensor, models: object, g: Tensor) -> None:
         """Refuse a gradient g that has overwritten the models. Any other write may be meant, as by `Embedding(max_norm=…)`."""
@@ -152,15 +155,24 @@ class Reads(TorchFunctionMode):
     def __init__(self, tensor: Tensor) -> None:
         super().__init__()
         self.was_read = False
-        self.uses_autograd = False
+        self._is_iterated = False
+        self._backward_passes = 0
         self._tensor = tensor
+
+    @property
+    def joins_rows(self) -> bool:
+        """Whether autograd has run, other than in an `Oracle` or once for each element in a loop over the tensor."""
+        return self._backward_passes > 0 and not (self._is_iterated and self._backward_passes >= len(self._tensor))
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if torch.compiler.is_compiling():
             self.was_read = True  # compiled code cannot be watched
         elif func in _AUTOGRAD:
-            self.uses_autograd = True
+            modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+            self._backward_passes += not any(name.startswith("gossip.oracle.") for name in modules)
+        elif func in _ONE_BY_ONE and args[0] is self._tensor:
+            self.was_read = self._is_iterated = True
         elif not self.was_read and func not in _WITHOUT_VALUES:
             self.was_read = self._is_in((*args, *kwargs.values()))
         return func(*args, **kwargs)

@@ -143,13 +143,13 @@ def test_problems_that_differ_in_one_argument_have_different_identities():
         {"gradient": lambda x, i: x},
     ]
     problems = [gossip.Problem(**{"loss": partial(shifted, 1), "n": 2, "x0": [0.0]} | each) for each in changes]
-    results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 0})
+    results = [experiments.run(problem, **QUIET | {"rounds": 0}) for problem in problems]
     assert len({records.read(result.folder).setting for result in results}) == len(changes)
 
 
 def test_rounding_errors_of_the_optimum_do_not_change_the_identity():
     problems = [gossip.Problem(partial(shifted, 1), 2, [0.0], optimum=[value]) for value in (0.5, 0.500001)]
-    results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 0})
+    results = [experiments.run(problem, **QUIET | {"rounds": 0}) for problem in problems]
     assert len({records.read(result.folder).setting for result in results}) == 1
 
 
@@ -209,8 +209,8 @@ def test_problems_whose_optimum_follows_an_argument_are_labelled_by_it():
 
 
 def test_a_comparison_does_not_call_the_distance_of_the_optimum_its_value():
-    problems = {str(b): gossip.Problem(partial(shifted, 1), 2, [1.0], optimum=[b]) for b in (3, 5)}
-    results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 1})
+    problems = [gossip.Problem(partial(shifted, 1), 2, [1.0], optimum=[b]) for b in (3, 5)]
+    results = [experiments.run(problem, **QUIET | {"rounds": 1}) for problem in problems]
     assert "task.initial_distance (2 for" in str(experiments.compare(results))
 
 

@@ -208,3 +208,19 @@ def test_check_algorithm_finds_a_counter_without_rows():
     check(Diminishing(shape=None))
     with pytest.raises(AssertionError, match=r"state\.steps, which has no rows"):
         check(Diminishing())
+
+
+@pytest.mark.parametrize("uses_oracle", [False, True])
+def test_a_loop_over_workers_and_an_oracle_get_only_the_active_rows(uses_oracle):
+    oracle = gossip.Oracle(torch.nn.LayerNorm(1).double(), torch.nn.functional.mse_loss)
+    sizes = set()
+
+    def gradient(x, workers, step):
+        sizes.add(len(x))
+        if uses_oracle:
+            return oracle(x, B[workers, :, None], B[workers, :, None])
+        rows = [row.detach().requires_grad_() for row in x]
+        return torch.stack([torch.autograd.grad((row - B[i]).square().mean(), row)[0] for row, i in zip(rows, workers)])
+
+    simulate(gradient, algorithm=gossip.FedAvg(count=2))
+    assert sizes == {2}
