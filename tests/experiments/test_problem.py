@@ -209,8 +209,8 @@ def test_problems_whose_optimum_follows_an_argument_are_labelled_by_it():
 
 
 def test_a_comparison_does_not_call_the_distance_of_the_optimum_its_value():
-    problems = [gossip.Problem(partial(shifted, 1), 2, [1.0], optimum=[b]) for b in (3, 5)]
-    results = [experiments.run(problem, **QUIET | {"rounds": 1}) for problem in problems]
+    problems = {str(b): gossip.Problem(partial(shifted, b), 2, [1.0], optimum=[b]) for b in (3, 5)}
+    results = experiments.sweep(over={"model": problems}, **QUIET | {"rounds": 1})
     assert "task.initial_distance (2 for" in str(experiments.compare(results))
 
 
