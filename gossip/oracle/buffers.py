@@ -49,6 +49,7 @@ class WorkerBuffers:
     sample_weights: Sequence[float] | None = None
     trainers: frozenset[int] | None = None
     model_workers: frozenset[int] | None = None
+    _shown: dict[int, Buffers] = {}  # the dicts of `by_row`, by whose identity an evaluation finds equal models
     _turn = 0  # counts the starts and pauses of simulations
 
     def __init__(self, model: nn.Module) -> None:
@@ -64,6 +65,8 @@ class WorkerBuffers:
         self.has_batchnorm = bool(training_norms(model))
 
     def __getitem__(self, worker: int) -> Buffers:
+        if int(worker) in self._shown:
+            return self._shown[int(worker)]
         return self._rows.get(int(worker)) if int(worker) in self._stepped else self.statistics
 
     def __bool__(self) -> bool:
@@ -82,6 +85,7 @@ class WorkerBuffers:
     def update(self, workers: Iterable[int] | Tensor, buffers: Iterable[Buffers]) -> None:
         """Replace the buffers of the given workers."""
         for worker, worker_buffers in zip(_worker_ids(workers), buffers, strict=True):
+            self._shown = {}
             self._make_room(worker + 1)
             self._rows.set(worker, worker_buffers)
             if worker_buffers:
@@ -101,6 +105,7 @@ class WorkerBuffers:
         """Give the workers the result of `copy_rows`, once their step has succeeded."""
         if self.statistics or self._stepped or rows.others:
             ids = list(_worker_ids(workers))
+            self._shown = {}
             self._rows.paste(ids, rows)
             self._stepped = self._stepped.union(ids) if self.statistics else set(self._rows.others)
 
@@ -120,6 +125,7 @@ class WorkerBuffers:
         self._stepped = set(workers)
 
     def _reset_rows(self, workers: set[int]) -> None:
+        self._shown = {}
         if workers:
             self._rows.paste(sorted(workers), BufferRows.start(self.statistics, len(workers)))
             self._stepped = self._stepped - workers
@@ -137,6 +143,7 @@ class WorkerBuffers:
         with self.unchanged():
             self._reset_rows(self._stepped)
             self.update(range(len(each)), each)
+            self._shown = {row: buffers for row, buffers in enumerate(each) if buffers}
             yield
 
     @contextlib.contextmanager
