@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from experiments.record.provenance.credentials import MASK, _find
-from gossip.utils.cache_folder import cache_folder, keep
 
 MASKED_VALUES = "masked_values"  # a header field: the `key`'s own hash, and the `hashes` of the options under it
 
@@ -21,6 +20,8 @@ def hash_masked_values(config: Mapping[str, Any]) -> dict[str, Any]:
     for path, value in _find(config):
         if value != MASK:
             values.setdefault(path, []).append(value)
+    from gossip.utils.cache_folder import cache_folder, keep  # it loads torch, which --help does not need
+
     file = cache_folder() / "masking_key"
     if values and not os.path.exists(file):
         keep(file, lambda stream: stream.write(os.urandom(32)), private=True)
