@@ -208,7 +208,7 @@ def test_real_live_workers_spend_a_budget_of_gradients_also_after_a_resume(tmp_p
 
     assert config_of(f"{words} batch=4 budget=gradients:47")["scheduler"]["T_max"] == 10
     assert run("first", "batch=2 accumulate=2 budget=gradients:47") == (5, 40)
-    _, spent = run("more", f"batch=7 budget=gradients:200 resume={tmp_path / 'first'}")
+    _, spent = run("more", f"batch=7 accumulate=1 budget=gradients:200 resume={tmp_path / 'first'}")
     assert 200 - 14 < spent <= 200  # the first run's workers may have overshot its end
 
 

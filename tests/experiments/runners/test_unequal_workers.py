@@ -509,7 +509,7 @@ def test_a_listed_pause_with_a_null_round_is_that_of_a_live_run(tmp_path):
 
 
 @pytest.mark.parametrize("faults", ["faults=pause", "faults=list faults.events=[{_target_:gossip.faults.Pause}]"])
-def test_a_run_that_stored_no_round_for_its_pause_goes_on(here, tmp_path, capfd, monkeypatch, faults):  # noqa: F811
+def test_a_run_that_stored_no_round_for_its_pause_goes_on(here, tmp_path, monkeypatch, faults):  # noqa: F811
     words = f"task=quadratic n=4 algorithm=allreduce cost=stragglers cost/work=constant {faults}".split()
     words += ["cost.work.seconds=1", "optimizer.lr=0.001", "checkpoint_every=5"]
     sweep = partial(here, "-m", *words, "budget=simulated:20", "hydra.sweep.dir=sweep")
@@ -521,8 +521,7 @@ def test_a_run_that_stored_no_round_for_its_pause_goes_on(here, tmp_path, capfd,
     assert records.read(tmp_path / "sweep" / "0").config == first.config
     assert records.read(tmp_path / "sweep" / "1").rows[-1]["round"] == first.rows[-1]["round"]
     here(*words, "budget=simulated:60", "resume=sweep/0", "hydra.run.dir=longer")
-    rounds = records.read(tmp_path / "longer").config["rounds"]  # Its pause stays in the middle of the rounds.
-    assert f"than it had: faults.round=7 before and {rounds // 2} now\n" in "".join(capfd.readouterr())
+    assert "'round': 7" in str(records.read(tmp_path / "longer").config["faults"])  # the pause stays where it was
 
 
 @PAUSES
@@ -545,11 +544,11 @@ def test_a_pause_without_simulated_time_is_refused(tmp_path):
     assert records.read(tmp_path).status["status"] == "done"
 
 
-@pytest.mark.parametrize(("words", "warns"), [("faults=kill", True), ("faults=kill faults.round=4", False)])
-def test_extending_a_run_warns_if_that_moves_its_kill(tmp_path, caplog, words, warns):
+@pytest.mark.parametrize("words", ["faults=kill", "faults=kill faults.round=4"])
+def test_extending_a_run_does_not_move_its_kill(tmp_path, words):
     command(tmp_path / "first", f"{words} checkpoint_every=8")
     command(tmp_path / "rest", f"{words} rounds=24 resume={tmp_path / 'first'}")
-    assert ("faults.round=4 before and 12 now" in caplog.text) == warns
+    assert records.read(tmp_path / "rest").config["faults"]["round"] == 4
 
 
 def test_lists_of_faults_are_swept_and_printed_whole():

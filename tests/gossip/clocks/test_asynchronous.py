@@ -792,10 +792,10 @@ def test_a_config_that_cannot_run_is_refused(tmp_path, overrides, says):
 def test_a_checkpoint_of_the_other_clock_is_refused(tmp_path):
     run_config(config("rounds=2", "checkpoint_every=2"), tmp_path / "lockstep")
     run_config(config("clock=asynchronous", "rounds=2", "checkpoint_every=2"), tmp_path / "asynchronous")
-    with pytest.raises(ValueError, match="saved by a synchronous run"):
+    with pytest.raises(ValueError, match="clock._target_=None before and gossip.Asynchronous now"):
         run_config(config("clock=asynchronous", f"resume={tmp_path / 'lockstep'}"), tmp_path / "a")
-    with pytest.raises(ValueError, match="saved under the asynchronous clock"):
-        run_config(config(f"resume={tmp_path / 'asynchronous'}"), tmp_path / "b")
+    with pytest.raises(ValueError, match="clock._target_=gossip.Asynchronous before"):
+        run_config(config("clock=lockstep", f"resume={tmp_path / 'asynchronous'}"), tmp_path / "b")
 
 
 def test_warmup_compressor_is_rejected():

@@ -259,4 +259,6 @@ def test_run_of_an_earlier_release_stays_uncompiled(tmp_path, monkeypatch, caplo
     set_times(monkeypatch, 1.0)
     assert read_path(train(tmp_path, rounds=4, compile="auto", resume=str(file.parent))) == "loop"
     assert "did not compile this model" in caplog.text
-    assert read_path(train(tmp_path, rounds=4, compile=True, resume=str(file.parent))) == "compiled"
+    with pytest.warns(UserWarning, match="average model"):
+        changed = train(tmp_path, rounds=4, compile=True, resume=str(file.parent), resume_average=True)
+    assert read_path(changed) == "compiled"

@@ -44,7 +44,7 @@ def test_only_a_large_share_of_skipped_exchanges_is_mentioned(skipped, is_mentio
 def test_an_extended_run_does_not_repeat_an_outage_that_is_over(tmp_path):
     options = ["algorithm=adpsgd", "clock=live", "launch=workers", "n=3", "clock.pace=0.01", "checkpoint_every=10"]
     rows_of(tmp_path / "first", *options, "rounds=20")  # It stands for a run whose worker has returned in time.
-    outage = ["faults=rejoin", "faults.round=2", "faults.back=5"]
+    outage = ["faults=rejoin", "faults.round=2", "faults.back=5", "resume_changed=true"]
     rows = rows_of(tmp_path / "longer", *options, *outage, "rounds=40", f"resume={tmp_path / 'first'}")
     assert rows[-1]["round"] == 40
     assert {row["workers"] for row in rows} == {3}
@@ -56,6 +56,6 @@ def test_a_worker_that_was_due_but_not_back_does_not_go_on_from_its_old_model(tm
     rows_of(tmp_path / "early", *options, "rounds=10")
     rows_of(tmp_path / "first", *options, "rounds=40", f"resume={tmp_path / 'early'}")
     shutil.copy(tmp_path / "early" / "live-1.pt", tmp_path / "first")  # its last checkpoint before the outage
-    outage = ["faults=rejoin", "faults.round=18", "faults.back=22"]
+    outage = ["faults=rejoin", "faults.round=18", "faults.back=22", "resume_changed=true"]
     rows_of(tmp_path / "longer", *options, *outage, "rounds=80", f"resume={tmp_path / 'first'}")
     assert [1] in [event["lost"] for event in records.read(tmp_path / "longer").status.get("events", [])]
