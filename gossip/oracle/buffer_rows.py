@@ -1,4 +1,4 @@
-"""The buffers of several workers, with their running statistics in one matrix for each dtype."""
+"""The buffers of several workers, with their running statistics in one matrix for each dtype and size."""
 
 from collections.abc import Sequence
 
@@ -14,7 +14,7 @@ class BufferRows:
 
     Attributes:
         initial: the statistics with which a worker starts.
-        flat: for each dtype, a matrix (k, size) whose rows join the statistics.
+        flat: for each dtype and size of statistics, a matrix whose k rows join them.
         others: by row, whatever else forward passes have written.
 
     >>> rows = BufferRows.start({"mean": torch.zeros(2), "count": torch.tensor(0)}, 3)
@@ -34,8 +34,8 @@ class BufferRows:
     @classmethod
     def start(cls, initial: Buffers, count: int) -> "BufferRows":
         """Return the buffers of `count` workers that have taken no step."""
-        dtypes = dict.fromkeys(b.dtype for b in initial.values())
-        names = [[name for name, b in initial.items() if b.dtype == dtype] for dtype in dtypes]
+        kinds = {name: (b.dtype, b.numel()) for name, b in initial.items()}
+        names = [[name for name in initial if kinds[name] == kind] for kind in dict.fromkeys(kinds.values())]
         with torch.inference_mode(False):
             flat = [torch.cat([initial[name].flatten() for name in group]).repeat(count, 1) for group in names]
         return cls(initial, names, flat, {})
@@ -59,16 +59,16 @@ class BufferRows:
 
     def view(self, row: int) -> Buffers:
         """Return a worker's buffers by name. The statistics change with the row."""
-        return self._split(row, copies=False) | self.others.get(row, {})
+        return self._split(row) | self.others.get(row, {})
 
     def get(self, row: int) -> Buffers:
         """Return a worker's buffers by name, which no later step changes."""
-        return self._split(row, copies=True) | self.others.get(row, {})
+        return {name: view.clone() for name, view in self._split(row).items()} | self.others.get(row, {})
 
     def set(self, row: int, buffers: Buffers) -> None:
         """Replace a worker's buffers. Statistics that are left out get their initial values."""
         others = self.initial | buffers
-        views = self._split(row, copies=False)
+        views = self._split(row)
         fitting = [name for name, view in views.items() if getattr(others[name], "shape", None) == view.shape]
         copy_all([views[name] for name in fitting], [others.pop(name).detach() for name in fitting])
         if others:
@@ -78,25 +78,23 @@ class BufferRows:
 
     def stack(self, rows: slice) -> Buffers:
         """Return a contiguous copy (k, …) of each statistic. Under vmap, BatchNorm would lose its updates of a view."""
-        return self._split(rows, copies=True)
+        found = dict.fromkeys(self.initial)
+        for names, matrix in zip(self._names, self.flat):
+            by_name = matrix[rows].unflatten(1, (len(names), -1)).transpose(0, 1)
+            for name, part in zip(names, by_name.clone(memory_format=torch.contiguous_format)):
+                found[name] = part.view(len(part), *self.initial[name].shape).data  # with a version counter of its own
+        return found
 
     def unstack(self, rows: slice, stacks: Buffers) -> None:
         """Overwrite the statistics of these rows with a result of `stack`."""
         for names, matrix in zip(self._names, self.flat):
             torch.cat([stacks[name].unsqueeze(-1).flatten(1) for name in names], 1, out=matrix[rows])
 
-    def _split(self, rows: int | slice, copies: bool) -> Buffers:
+    def _split(self, row: int) -> Buffers:
         found = dict.fromkeys(self.initial)
         for names, matrix in zip(self._names, self.flat):
-            joined = matrix[rows]
-            sizes = [self.initial[name].numel() for name in names]
-            if copies:
-                parts = [joined.new_empty(*joined.shape[:-1], size) for size in sizes]
-                torch.split_with_sizes_copy(joined, sizes, joined.ndim - 1, out=parts)
-            else:
-                parts = joined.split_with_sizes(sizes, -1)
-            for name, part in zip(names, parts):
-                found[name] = part.view((*joined.shape[:-1], *self.initial[name].shape))
+            for name, part in zip(names, matrix[row].view(len(names), -1)):
+                found[name] = part.view(self.initial[name].shape)
         return found
 
     def _index(self, rows: Sequence[int]) -> slice | Tensor:
